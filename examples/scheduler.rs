@@ -226,10 +226,14 @@ async fn kill(held: &Allocation) -> io::Result<()> {
 
 async fn run_on_worker(held: &Allocation, words: &[&str], input: &str) -> io::Result<Output> {
     let mut command = Command::new("env");
-    if held.address != "127.0.0.1" {
-        command.args(["ssh", "--", &held.address, "env"]);
+    if held.address == "127.0.0.1" {
+        command.args(words);
+    } else {
+        // ssh passes the words to a shell, which must not read a value of the table as syntax.
+        let quoted = words.iter().map(|word| format!("'{}'", word.replace('\'', r"'\''")));
+        command.args(["ssh", "--", &held.address, "env"]).args(quoted);
     }
-    command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
 
     let mut child = command.spawn()?;
     child.stdin.take().expect("stdin is a pipe").write_all(input.as_bytes()).await?;

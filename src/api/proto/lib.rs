@@ -14,12 +14,14 @@ mod liveness;
 pub mod methods;
 mod queue;
 mod stop;
+mod words;
 
 pub use v1::error::{Precondition, Reason};
 
 pub use self::bytes_codec::BytesCodec;
 pub use self::discovery::{PRIVATE_LABEL, discover};
 pub use self::holder::{RANK_INFIX, RANK_LABEL};
+pub use self::words::{PLAIN_WORD, is_plain_word};
 
 pub mod v1 {
     tonic::include_proto!("portwarden.v1");

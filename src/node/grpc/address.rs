@@ -40,7 +40,9 @@ fn is_name(text: &str) -> bool {
     // A name whose last label is a number would be an IPv4 address.
     let numeric = |label: &str| label.chars().all(|c| c.is_ascii_digit());
     let mut labels = text.strip_suffix('.').unwrap_or(text).split('.');
-    labels.clone().all(is_label) && !labels.next_back().is_some_and(numeric)
+    // A program such as ssh would read the name as an option.
+    let is_option = text.starts_with('-');
+    labels.clone().all(is_label) && !labels.next_back().is_some_and(numeric) && !is_option
 }
 
 #[cfg(test)]

@@ -195,6 +195,12 @@ fn invalid_worker_specs_are_refused() {
     assert!(text.contains("40000-39999") && text.contains("first ≤ last"), "{text}");
     assert_eq!(refused(&|s| s.reserved = vec![40_000, 0]).0, "spec.reserved[1]");
     assert_eq!(refused(&|s| s.address.clear()).0, "spec.address");
+    assert_eq!(refused(&|s| s.address = "-Fconfig".into()).0, "spec.address");
+
+    let gpus = vec![v1::GpuSpec { uuid: "$(id)".into(), ..Default::default() }];
+    assert_eq!(refused(&|s| s.gpus = gpus.clone()).0, "spec.gpus[0].uuid");
+    let update = convert::worker_patch(Some(&v1::WorkerSpec { gpus, ..spec() }), &["gpus".into()]);
+    assert_eq!(violation(&update.unwrap_err()).0, "spec.gpus[0].uuid");
 
     let patch = |fields: &[&str]| {
         let fields: Vec<_> = fields.iter().map(ToString::to_string).collect();

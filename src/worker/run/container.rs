@@ -219,14 +219,14 @@ impl Running {
     pub fn start(
         host: Arc<dyn Host>,
         how: Option<ContainerSource>,
-        program: impl FnOnce(Option<&Path>) -> Program,
+        program: impl FnOnce(Option<&Path>) -> io::Result<Program>,
     ) -> io::Result<Running> {
         // A user who can write the file could make `run` kill any container.
         let private = fs::Permissions::from_mode(0o700);
         let create = || tempfile::Builder::new().permissions(private).tempdir().map(Arc::new);
         let dir = how.is_some().then(create).transpose()?;
 
-        let program = program(dir.as_ref().map(|dir| dir.path().join(CIDFILE)).as_deref());
+        let program = program(dir.as_ref().map(|dir| dir.path().join(CIDFILE)).as_deref())?;
         let engine = engine(&program.path);
         Ok(Running {
             process: start(program)?,

@@ -6,6 +6,7 @@
 
 use std::ffi::OsString;
 use std::future::pending;
+use std::io;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::Path;
 use std::sync::Arc;
@@ -78,7 +79,9 @@ impl Membership {
         held: &v1::Allocation,
         cidfile: Option<&Path>,
         indexes: Indexes,
-    ) -> Program {
+    ) -> io::Result<Program> {
+        program::check_word("address", &self.address)?;
+
         let values = self.values(held);
         let value = |inside: &[u8]| {
             let found = values.iter().find(|(key, _)| key.to_lowercase().as_bytes() == inside);
@@ -88,7 +91,8 @@ impl Membership {
             job.command.iter().map(|word| program::replace(word, value)).collect();
 
         let held = v1::Allocation { ports: self.ports.clone(), ..held.clone() };
-        let mut program = program::program(&command, &held, cidfile, job.all_gpus_visible, indexes);
+        let mut program =
+            program::program(&command, &held, cidfile, job.all_gpus_visible, indexes)?;
         for (key, value) in values {
             // torchrun reads PET_X in place of its flag --x.
             program.env.extend(with_copy(&format!("PET_{key}"), value.clone()));
@@ -102,7 +106,7 @@ impl Membership {
         {
             program.env.extend(with_copy(GLOO_INTERFACE, interface));
         }
-        program
+        Ok(program)
     }
 
     /// The variables of this rank. In lower case, each name is also a placeholder.
@@ -153,12 +157,15 @@ mod tests {
         let text = "{master_addr}:{master_port} {node_rank}/{nnodes}x{nproc_per_node} {address} \
                     {port} ${nnodes}";
         let job = JobSpec { command: vec![text.into()], ..JobSpec::default() };
-        let Program { path, env, .. } = gang.program(&job, &held, None, Indexes::Nowhere);
+        let Program { path, env, .. } = gang.program(&job, &held, None, Indexes::Nowhere).unwrap();
         assert_eq!(path, "10.0.0.1:20001 1/2x3 127.0.0.1 20000 ${nnodes}");
         for (key, value) in [("MASTER_PORT", "20001"), ("PET_NPROC_PER_NODE", "3")] {
             assert!(env.contains(&(key.into(), value.into())), "{key} in {env:?}");
         }
         assert_eq!(interface_of(&held.address).as_deref(), Some("lo"));
         assert_eq!(interface_of("198.51.100.77"), None);
+
+        let gang = Membership { address: "$(id)".into(), ..gang };
+        assert!(gang.program(&job, &held, None, Indexes::Nowhere).is_err());
     }
 }

@@ -31,7 +31,7 @@ use std::{env, io};
 use itertools::Itertools as _;
 use portwarden_probes::gpus::AMD;
 use portwarden_probes::{NAME_VARIABLE, TOKEN_VARIABLE};
-use portwarden_proto::v1;
+use portwarden_proto::{PLAIN_WORD, is_plain_word, v1};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
@@ -130,13 +130,17 @@ pub fn names_cidfile(command: &[OsString]) -> bool {
 
 /// Builds the program from a command, which must not be empty, and the allocation. With
 /// `all_gpus_visible`, a program without an allocated GPU of a vendor sees all GPUs of this vendor.
+///
+/// Fails if the allocation has a value that a shell could read as syntax.
 pub fn program(
     command: &[OsString],
     held: &v1::Allocation,
     cidfile: Option<&Path>,
     all_gpus_visible: bool,
     indexes: Indexes,
-) -> Program {
+) -> io::Result<Program> {
+    check_words(held)?;
+
     let number = |port: Option<&v1::Port>| {
         port.map(|port| port.number.to_string()).unwrap_or_default().into()
     };
@@ -153,14 +157,35 @@ pub fn program(
     };
 
     let mut words = command.iter().map(|argument| fill(argument, value));
-    Program {
+    Ok(Program {
         path: words.next().unwrap_or_default(),
         args: words.collect(),
         env: environment(held, all_gpus_visible, indexes),
         unset: inherited_variables(),
         instance: (held.name.clone(), held.token),
         entry: None,
+    })
+}
+
+/// Checks each text that a program gets from its allocation. Nodes refuse other values, but their
+/// table can still have some from version 0.7.0.
+///
+/// A command without placeholders is checked too, because it can pass a variable to `ssh`.
+fn check_words(held: &v1::Allocation) -> io::Result<()> {
+    check_word("name", &held.name)?;
+    check_word("worker", &held.worker)?;
+    check_word("address", &held.address)?;
+    held.gpus.iter().try_for_each(|gpu| check_word("GPU UUID", &gpu.uuid))
+}
+
+pub fn check_word(field: &str, value: &str) -> io::Result<()> {
+    if is_plain_word(value) {
+        return Ok(());
     }
+    Err(io::Error::other(format!(
+        "the {field} {value:?} of the allocation must be {PLAIN_WORD}, because a shell could run \
+         it; ask an operator to correct the worker"
+    )))
 }
 
 /// The default number of threads. It applies to each process, and a launcher starts one process for
@@ -179,7 +204,9 @@ pub fn tunnel_advice(held: &v1::Allocation) -> Option<String> {
     let port = held.ports.first()?.number;
     let is_loopback = held.address.parse().is_ok_and(portwarden_probes::sockets::is_loopback);
     let host = if is_loopback { &held.worker } else { &held.address };
-    Some(format!("from another computer, first run `ssh -L {port}:127.0.0.1:{port} {host}`"))
+    let advice =
+        format!("from another computer, first run `ssh -L {port}:127.0.0.1:{port} {host}`");
+    is_plain_word(host).then_some(advice)
 }
 
 fn all_ports(held: &v1::Allocation) -> String {
@@ -354,7 +381,7 @@ mod tests {
 
     fn filled(argument: &str) -> String {
         let (command, file) = (["x".into(), argument.into()], Some(Path::new("/tmp/cid")));
-        program(&command, &held(), file, false, Indexes::InPlaceholder).args[0]
+        program(&command, &held(), file, false, Indexes::InPlaceholder).unwrap().args[0]
             .to_string_lossy()
             .into_owned()
     }
@@ -375,6 +402,22 @@ mod tests {
             ("plain", "plain"),
         ] {
             assert_eq!(filled(argument), expected, "{argument}");
+        }
+    }
+
+    #[test]
+    fn allocation_with_shell_syntax_gets_no_program() {
+        let changes: [fn(&mut v1::Allocation); 4] = [
+            |held| held.name = "$(id)".into(),
+            |held| held.worker = "$(id)".into(),
+            |held| held.address = "$(id)".into(),
+            |held| held.gpus[0].uuid = "$(id)".into(),
+        ];
+        for change in changes {
+            let mut held = held();
+            change(&mut held);
+            let error = program(&["x".into()], &held, None, false, Indexes::Everywhere).err();
+            assert!(error.unwrap().to_string().contains(r#""$(id)" of the allocation"#));
         }
     }
 
@@ -407,7 +450,7 @@ mod tests {
 
     #[test]
     fn environment_has_ports_and_gpus() {
-        let env = program(&["x".into()], &held(), None, false, Indexes::Nowhere).env;
+        let env = program(&["x".into()], &held(), None, false, Indexes::Nowhere).unwrap().env;
         let value = |key: &str| {
             let found = env.iter().find(|(k, _)| k == key);
             found.map(|(_, value)| value.as_str())
@@ -425,7 +468,7 @@ mod tests {
         }
         let mut unnamed = held();
         unnamed.gpus.push(v1::Gpu { index: 3, ..Default::default() });
-        let env = program(&["x".into()], &unnamed, None, false, Indexes::Nowhere).env;
+        let env = program(&["x".into()], &unnamed, None, false, Indexes::Nowhere).unwrap().env;
         assert!(env.contains(&("CUDA_VISIBLE_DEVICES".into(), "1,3".into())), "{env:?}");
     }
 
@@ -437,7 +480,7 @@ mod tests {
             (Indexes::Everywhere, ["1", "1", "GPU-1"]),
         ] {
             let Program { path, env, .. } =
-                program(&["{gpus}".into()], &held(), None, false, indexes);
+                program(&["{gpus}".into()], &held(), None, false, indexes).unwrap();
             let value = |key| &*env.iter().find(|(k, _)| k == key).unwrap().1;
             let (cuda, nvidia) = (value("CUDA_VISIBLE_DEVICES"), value("NVIDIA_VISIBLE_DEVICES"));
             assert_eq!([path.to_str().unwrap(), cuda, nvidia], expected);
@@ -457,7 +500,8 @@ mod tests {
 
     /// The variables `…_VISIBLE_DEVICES` of a program, as text.
     fn visible(held: &v1::Allocation, all_gpus_visible: bool) -> String {
-        let env = program(&["x".into()], held, None, all_gpus_visible, Indexes::Nowhere).env;
+        let env =
+            program(&["x".into()], held, None, all_gpus_visible, Indexes::Nowhere).unwrap().env;
         let gpus = env.iter().filter_map(|(key, value)| {
             Some(format!("{}={value} ", key.strip_suffix("_VISIBLE_DEVICES")?))
         });

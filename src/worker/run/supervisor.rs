@@ -347,12 +347,12 @@ impl<'a> Supervisor<'a> {
                 None => {
                     program::program(command, &holder.held, cidfile, *all_gpus_visible, indexes)
                 }
-            };
+            }?;
             program.env.extend(self.variables.clone());
             if let Some(notice) = &self.notice {
                 notice.pass_to(&mut program);
             }
-            Program { entry, ..program }
+            Ok(Program { entry, ..program })
         };
         Running::start(self.host.clone(), contained.clone(), make).map_err(|error| {
             let code = program::exit_code_of(&error);

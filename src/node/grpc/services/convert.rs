@@ -11,7 +11,7 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_identity::{Principal, Role};
 use portwarden_listener::connections::Caller;
-use portwarden_proto::v1;
+use portwarden_proto::{PLAIN_WORD, is_plain_word, v1};
 use portwarden_server::Node;
 use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
 use portwarden_server::messages::{held_gpu, labels, stop_message};
@@ -389,7 +389,7 @@ fn parse_spec(spec: &v1::WorkerSpec) -> Result<WorkerSpec, Invalid> {
         labels: parse_labels(&spec.labels)?,
         ranges: parse_each("ranges", &spec.ranges, parse_range)?.to_vec(),
         reserved: parse_reserved(&spec.reserved)?,
-        gpus: spec.gpus.iter().map(parse_gpu_spec).collect(),
+        gpus: parse_each("gpus", &spec.gpus, parse_gpu_spec)?.to_vec(),
         gpu_links: parse_gpu_links(&spec.gpu_links)?,
         gpu_overcommit_percent: parse_overcommit(spec.gpu_overcommit_percent),
         cpus: spec.cpus,
@@ -425,8 +425,11 @@ fn parse_reserved(reserved: &[u32]) -> Result<BTreeSet<Port>, Invalid> {
     reserved.iter().enumerate().map(parse).collect()
 }
 
-fn parse_gpu_spec(gpu: &v1::GpuSpec) -> GpuSpec {
-    GpuSpec {
+fn parse_gpu_spec(gpu: &v1::GpuSpec) -> Result<GpuSpec, Invalid> {
+    if !is_plain_word(&gpu.uuid) {
+        return Err(Invalid::new("uuid", &gpu.uuid, PLAIN_WORD));
+    }
+    Ok(GpuSpec {
         index: gpu.index,
         uuid: gpu.uuid.clone(),
         model: gpu.model.clone(),
@@ -434,7 +437,7 @@ fn parse_gpu_spec(gpu: &v1::GpuSpec) -> GpuSpec {
         vendor: gpu.vendor.clone(),
         unified_memory: gpu.unified_memory,
         resident_bytes: gpu.resident_bytes,
-    }
+    })
 }
 
 fn parse_gpu_links(links: &[v1::GpuLink]) -> Result<GpuLinks, Invalid> {
@@ -477,7 +480,10 @@ pub fn worker_patch(
                     Some(parse_each("ranges", &spec.ranges, parse_range).map_err(within)?.to_vec());
             }
             "reserved" => patch.reserved = Some(parse_reserved(&spec.reserved).map_err(within)?),
-            "gpus" => patch.gpus = Some(spec.gpus.iter().map(parse_gpu_spec).collect()),
+            "gpus" => {
+                let gpus = parse_each("gpus", &spec.gpus, parse_gpu_spec).map_err(within)?;
+                patch.gpus = Some(gpus.to_vec());
+            }
             "gpu_links" => {
                 patch.gpu_links = Some(parse_gpu_links(&spec.gpu_links).map_err(within)?)
             }

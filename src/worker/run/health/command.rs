@@ -66,7 +66,7 @@ impl Keeper {
         let theirs = OwnedFd::from(theirs);
 
         let words = ["/bin/sh", "-c", KEEPER_SCRIPT, "sh", command].map(OsString::from);
-        let mut shell = program(&words, held, None, false, Indexes::Nowhere).command();
+        let mut shell = program(&words, held, None, false, Indexes::Nowhere)?.command();
         // With the token, a check that outlives `run` would keep the allocation alive.
         shell.env_remove(TOKEN_VARIABLE).stdin(theirs.try_clone()?).stdout(theirs);
         let detach = || {
@@ -118,6 +118,22 @@ mod tests {
             let result = check(command, &allocation(80), LIMIT).await;
             assert_eq!(result, expected.map_err(String::from), "{command}");
         }
+    }
+
+    #[tokio::test]
+    async fn uuid_works_in_each_quoting_and_never_runs() {
+        let with_uuid = |uuid: String| {
+            let gpus = vec![v1::Gpu { uuid, ..Default::default() }];
+            v1::Allocation { gpus, ..allocation(80) }
+        };
+        let command = r#"test {gpus}"{gpus}"'{gpus}' = GPU-1GPU-1GPU-1"#;
+        assert_eq!(check(command, &with_uuid("GPU-1".into()), LIMIT).await, Ok(()));
+
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("ran");
+        let result = check(command, &with_uuid(format!("$(>{})", file.display())), LIMIT).await;
+        assert!(!file.exists());
+        assert!(result.unwrap_err().contains("GPU UUID"));
     }
 
     /// The orphan has a session of its own, and holds a connection for as long as it lives.
