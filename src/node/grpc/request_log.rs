@@ -4,7 +4,8 @@
 //! Otherwise it has the level debug, and nothing is formatted by default.
 //!
 //! The logger limits the rate of each log statement. Each kind of warning has its own statement, so
-//! thousands of slow keepalives cannot hide a write with an unknown outcome.
+//! thousands of slow keepalives cannot hide a write with an unknown outcome. The field `caller`
+//! selects a budget within that limit, so one caller cannot hide the requests of another.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -94,7 +95,7 @@ impl RequestLog {
         let threshold = (timeout / 2).clamp(SLOW_THRESHOLD_MIN, SLOW_THRESHOLD);
         let warning = match self.outcome {
             Outcome::Failed { code: Code::Unknown, .. } => return Some(Warning::OutcomeUnknown),
-            // Strangers must not use up the rate limit. A denial has its own warning.
+            // A denial has its own warning.
             Outcome::Failed { code: Code::Unauthenticated, .. } => return None,
             Outcome::Abandoned => Warning::Abandoned,
             _ if took >= threshold => Warning::Slow,

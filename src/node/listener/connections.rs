@@ -404,9 +404,10 @@ impl Caller {
         }
     }
 
-    /// The name for log messages.
-    pub fn name(&self) -> &str {
-        self.principal().map_or("(unknown)", |principal| &principal.name)
+    /// The name for the field `caller` of log messages, which selects their rate limit. `None`
+    /// omits the field, so that strangers cannot use up the limit of known callers.
+    pub fn name(&self) -> Option<&str> {
+        self.principal().map(|principal| &*principal.name)
     }
 
     /// Returns true if the caller can use a method with this role.

@@ -22,6 +22,7 @@ pub mod dev;
 pub mod down;
 mod error;
 pub mod join;
+mod log_limit;
 pub mod logging;
 mod node;
 mod old_members;

@@ -1,28 +1,17 @@
 //! Sets up the log of the subcommands that keep running.
 
-use std::collections::HashMap;
-use std::sync::Mutex;
-use std::time::Duration;
-
 use clap::ValueEnum;
-use portwarden_util::guard;
-use tokio::time::Instant;
-use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Level, Subscriber, warn};
+use tracing::{Event, Level};
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields as _};
-use tracing_subscriber::layer::{Context, SubscriberExt as _};
+use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
-use tracing_subscriber::{EnvFilter, Layer, Registry};
+use tracing_subscriber::{EnvFilter, Registry};
 
 use crate::error::usage;
+use crate::log_limit::RateLimit;
 use crate::terminal::Escaping;
-
-/// Maximum number of messages from one log statement in each [`LOG_INTERVAL`]. Debug messages do
-/// not count.
-const LOG_MESSAGES_MAX: u64 = 200;
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 // The flags of the log.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -67,43 +56,6 @@ impl FormatEvent<Registry, DefaultFields> for Plain {
         write!(line, "portwarden: {kind}")?;
         context.format_fields(line.by_ref(), event)?;
         writeln!(line)
-    }
-}
-
-/// Drops the messages above [`LOG_MESSAGES_MAX`], because users can repeat the causes of many
-/// messages without end.
-#[derive(Default)]
-struct RateLimit(Mutex<HashMap<Identifier, (Instant, u64)>>);
-
-impl RateLimit {
-    /// Counts a message, and returns its number in the current interval of its log statement.
-    fn count(&self, statement: Identifier, now: Instant) -> u64 {
-        let mut intervals = guard(&self.0);
-        let (began, count) = intervals.entry(statement).or_insert((now, 0));
-        if now - *began >= LOG_INTERVAL {
-            *began = now;
-            *count = 0;
-        }
-        *count += 1;
-        *count
-    }
-}
-
-impl<S: Subscriber> Layer<S> for RateLimit {
-    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
-        let kind = event.metadata();
-        if *kind.level() >= Level::DEBUG {
-            return true;
-        }
-        let number = self.count(kind.callsite(), Instant::now());
-        if number == LOG_MESSAGES_MAX + 1 {
-            warn!(
-                source = kind.target(),
-                line = kind.line(),
-                "dropping repeated messages for up to a minute"
-            );
-        }
-        number <= LOG_MESSAGES_MAX
     }
 }
 
@@ -154,23 +106,4 @@ pub fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
         LogFormat::Json => log.json().flatten_event(true).finish().with(limit).try_init(),
     };
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use tracing::{Callsite as _, callsite, metadata::Kind};
-
-    use super::*;
-
-    #[test]
-    fn each_log_statement_has_its_own_count_for_each_interval() {
-        let first = callsite!(name: "first", kind: Kind::EVENT, fields:).metadata().callsite();
-        let second = callsite!(name: "second", kind: Kind::EVENT, fields:).metadata().callsite();
-        let (limit, began) = (RateLimit::default(), Instant::now());
-        let count = |statement: &Identifier, time| limit.count(statement.clone(), began + time);
-        let early = LOG_INTERVAL / 2;
-        assert_eq!([Duration::ZERO, early].map(|time| count(&first, time)), [1, 2]);
-        assert_eq!(count(&second, early), 1);
-        assert_eq!([&first, &second].map(|statement| count(statement, LOG_INTERVAL)), [1, 2]);
-    }
 }
