@@ -6,14 +6,7 @@
 //! on it in the rule. Until then, the rules change freely.
 
 /// The highest feature level that this build supports, and the level of a new table.
-pub const FEATURE_LEVEL: u32 = 10;
+pub const FEATURE_LEVEL: u32 = 11;
 /// The lowest feature level whose rules this build has. A node refuses a snapshot of a lower level,
 /// and a log that begins at one.
-pub const FEATURE_LEVEL_MIN: u32 = 9;
-
-/// From this level on, a slot keeps its place through a restart (`rules/restarts.rs`).
-pub(crate) const RESTART_LEVEL: u32 = 10;
-/// From this level on, a claim with a slot can wait (`rules/queue/waiting_slots.rs`).
-pub(crate) const WAITING_SLOT_LEVEL: u32 = 10;
-/// From this level on, a confirmation and an adoption can state whether the instance is ready.
-pub(crate) const READINESS_LEVEL: u32 = 10;
+pub const FEATURE_LEVEL_MIN: u32 = 10;

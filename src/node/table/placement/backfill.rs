@@ -46,21 +46,17 @@ pub(crate) struct Loan {
 }
 
 impl State {
-    /// The horizon by which the head judges this holder.
-    pub(crate) fn horizon(&self, head: &Request, held: &Allocation) -> Horizon {
-        if self.has_level_9_queue() {
-            return self.horizon_of_level_9(held);
-        }
+    pub(crate) fn horizon(&self, head: &Request) -> Horizon {
         self.queue.horizon(head.arrived)
     }
 
     /// Whether the holder is expected to end even without the minimum of the horizon.
     pub(crate) fn is_typical(&self, head: &Request, held: &Allocation) -> bool {
-        self.may_end_within(held, self.horizon(head, held).typical_age)
+        self.may_end_within(held, self.horizon(head).typical_age)
     }
 
     fn is_expected_to_end(&self, head: &Request, held: &Allocation) -> bool {
-        self.may_end_within(held, self.horizon(head, held).age())
+        self.may_end_within(held, self.horizon(head).age())
     }
 
     fn may_end_within(&self, held: &Allocation, within: Millis) -> bool {
@@ -160,9 +156,8 @@ impl State {
         let counts = |held: &Allocation| {
             !held.grant.backfilled && !held.grant.preemptible && !held.is_leaving()
         };
-        let window = |held| {
-            self.remaining(held).unwrap_or(UNKNOWN_REMAINING).min(self.horizon(head, held).age())
-        };
+        let window =
+            |held| self.remaining(held).unwrap_or(UNKNOWN_REMAINING).min(self.horizon(head).age());
         self.obstacles(head, counts).into_iter().map(window).max().unwrap_or_default()
     }
 

@@ -203,7 +203,7 @@ fn worker_count(state: &State, scopes: &[IndexScope], resource: &Resource) -> us
 fn set<'a>(state: &'a State, scope: &IndexScope, resource: &Resource) -> Option<&'a OrdSet<Entry>> {
     // A replica that has just loaded a snapshot has no stale workers, and would decide differently.
     debug_assert!(
-        state.indexes.stale.is_empty() || state.has_level_9_queue(),
+        state.indexes.stale.is_empty(),
         "call `refresh_free_index` before a search with a selector"
     );
     state.indexes.by_free.get(&(scope.clone(), resource.clone()))

@@ -10,7 +10,6 @@ use crate::values::sizing::Sizing;
 impl Change<'_> {
     pub(crate) fn set_feature_level(&mut self, asked: u32) -> Result<Outcome, Refusal> {
         if check_level_raise(self.state.feature_level, asked, FEATURE_LEVEL)? {
-            self.state.keep_horizons_of_level_9();
             self.state.feature_level = asked;
             self.events.push(Event::FeatureLevel(asked));
         }

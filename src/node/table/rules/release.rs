@@ -380,14 +380,8 @@ impl Change<'_> {
                 worker.keep_ports(held);
             }
         });
-        if self.state.has_level_9_queue() {
-            // The scans that this schedules depend on the indexes before the removal.
-            self.state.record_run_time(held);
-            self.state.drop_allocation(name);
-        } else {
-            self.state.drop_allocation(name);
-            self.vacate(held, &why);
-        }
+        self.state.drop_allocation(name);
+        self.vacate(held, &why);
         self.state.fence.record(name, &held.claim.uid, self.revision);
 
         // If an operator has forced the release, the tombstone says so, even if the agent's

@@ -33,7 +33,6 @@ use itertools::Itertools as _;
 
 use super::change::Change;
 use crate::command::outcome::Event;
-use crate::levels::RESTART_LEVEL;
 use crate::limits::{EXPIRIES_PER_TICK_MAX, VACANCY_TTL_MS};
 use crate::placement::decision::Grantee;
 use crate::values::allocation::{Allocation, ReleaseReason};
@@ -48,7 +47,7 @@ use crate::values::vacancy::{OwnedSlot, Vacancy};
 impl Change<'_> {
     /// The value of the extension `is_own_stop` after another request to end the allocation.
     pub(super) fn is_own_stop(&self, held: &Allocation, cause: StopCause) -> Option<bool> {
-        if self.state.feature_level < RESTART_LEVEL || !held.is_restartable() {
+        if !held.is_restartable() {
             return held.extensions.is_own_stop;
         }
 

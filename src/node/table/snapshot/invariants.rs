@@ -10,7 +10,7 @@ use imbl::{OrdMap, OrdSet};
 use itertools::Itertools as _;
 
 use super::queue::check_queue;
-use crate::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, RESTART_LEVEL};
+use crate::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use crate::limits::{
     GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX, VACANCY_TTL_MS,
 };
@@ -385,7 +385,7 @@ fn check_vacancies(state: &State) -> Result<(), String> {
     for vacancy in state.vacancies() {
         let fail = |what: &str| Err(format!("the vacancy of {}: {what}", vacancy.slot()));
         let ended = &vacancy.ended;
-        if state.feature_level < RESTART_LEVEL || !ended.is_restartable() || !matches_claim(ended) {
+        if !ended.is_restartable() || !matches_claim(ended) {
             return fail("its allocation cannot have left one");
         }
         if ![ended.grant.clock, vacancy.since, state.clock.now].is_sorted()

@@ -124,9 +124,6 @@ pub(crate) fn check_queue(state: &State) -> Result<(), String> {
     if !queue.horizons.keys().all(|arrived| queue.requests.contains_key(arrived)) {
         return Err("a horizon belongs to no waiting request".into());
     }
-    if state.has_level_9_queue() && !queue.horizons.is_empty() {
-        return Err("a request has a horizon, which needs a higher feature level".into());
-    }
 
     let mut rebuilt = Queue::default();
     for request in state.requests() {

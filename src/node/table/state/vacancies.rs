@@ -10,7 +10,6 @@ use itertools::Itertools as _;
 
 use super::State;
 use super::worker::{Worker, WorkerPhase};
-use crate::levels::RESTART_LEVEL;
 use crate::limits::FAILED_STARTS_TIMEOUT_MS;
 use crate::values::allocation::{Allocation, HeldGpu};
 use crate::values::names::{InstanceName, Millis, WorkerName};
@@ -48,8 +47,7 @@ impl State {
     /// Whether the slot of the allocation would keep its place if the allocation ended now.
     pub(crate) fn keeps_place(&self, held: &Allocation) -> bool {
         let now = self.clock.now;
-        self.feature_level >= RESTART_LEVEL
-            && held.is_restartable()
+        held.is_restartable()
             && !self.faces_idle_stop(held)
             && self.remaining(held) != Some(Millis(0))
             && now.since(held.down_since(now)) < Millis(FAILED_STARTS_TIMEOUT_MS)
@@ -65,7 +63,7 @@ impl State {
 
     /// Whether the allocation is expected to end soon, and no restart can take its place.
     pub(crate) fn is_leaving_for_good(&self, held: &Allocation) -> bool {
-        held.is_leaving() && !(self.feature_level >= RESTART_LEVEL && held.is_restartable())
+        held.is_leaving() && !held.is_restartable()
     }
 
     /// Finds an allocation of the slot that is about to end, and would keep its place.

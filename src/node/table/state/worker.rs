@@ -200,7 +200,6 @@ pub struct Worker {
     /// The names of the allocations on this worker.
     pub allocations: OrdMap<InstanceName, ()>,
     pub gpu_run_times: RunTimes,
-    /// The jobs without GPUs are kept apart, so that they never make GPUs wait for a service.
     pub cpu_run_times: RunTimes,
     /// The revision at which the worker was registered.
     pub created: Revision,

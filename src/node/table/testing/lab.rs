@@ -47,8 +47,7 @@ pub enum Kind {
     Batch,
     /// The service has no slot, and never ends.
     Server,
-    /// The service crashes after each run time, and restarts in its slot after the downtime. That
-    /// needs feature level 10.
+    /// The service crashes after each run time, and restarts in its slot after the downtime.
     Replica { downtime: u64 },
 }
 
@@ -88,13 +87,8 @@ pub fn job_id(name: &InstanceName) -> usize {
 
 impl Lab {
     pub fn new(machines: u32, gpus: u32) -> Lab {
-        Lab::at_level(FEATURE_LEVEL, machines, gpus)
-    }
-
-    pub fn at_level(feature_level: u32, machines: u32, gpus: u32) -> Lab {
-        let state = State::at_level(feature_level);
         let mut lab = Lab {
-            state,
+            state: State::default(),
             now: 0,
             jobs: Vec::new(),
             running: BTreeMap::new(),
@@ -183,8 +177,8 @@ impl Lab {
 
         let mut next = end.min(restart);
         for head in self.heads() {
+            let horizon = self.state.horizon(head);
             for held in self.state.obstacles(head, |_| true) {
-                let horizon = self.state.horizon(head, held);
                 let reviews = [horizon.typical_age, horizon.age()]
                     .map(|age| (held.grant.clock.0 + age.0).next_multiple_of(MINUTE));
                 next = reviews.into_iter().filter(|time| *time > self.now).fold(next, u64::min);

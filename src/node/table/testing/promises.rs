@@ -169,9 +169,6 @@ fn check_times(state: &State) -> Checked {
 }
 
 fn passed_over_delay_ms(state: &State, head: &Request) -> u64 {
-    if state.has_level_9_queue() {
-        return HOUR_MS;
-    }
     let is_job_of_last_turn = |held: &Arc<Allocation>| {
         held.grant.gang == head.turn && !held.gpus.is_empty() && held.claim.slot.is_none()
     };
@@ -182,14 +179,14 @@ fn passed_over_delay_ms(state: &State, head: &Request) -> u64 {
     }
 }
 
-fn horizon_ms(state: &State, head: &Request, held: &Allocation) -> u64 {
-    state.horizon(head, held).typical_age.0.max(HOUR_MS)
+fn horizon_ms(state: &State, head: &Request) -> u64 {
+    state.horizon(head).typical_age.0.max(HOUR_MS)
 }
 
 /// Whether the holder has been too old for a reservation for at least this long, and has no near
 /// end.
 fn is_old(state: &State, head: &Request, held: &Allocation, for_ms: u64) -> bool {
-    let horizon = horizon_ms(state, head, held);
+    let horizon = horizon_ms(state, head);
     state.clock().now.0 - held.grant.clock.0 >= horizon + for_ms
         && state.remaining(held).is_none_or(|remaining| remaining.0 > horizon)
         && !held.grant.preemptible
@@ -300,7 +297,7 @@ impl Step<'_> {
             let holders = || neighbours(self.before, head);
             let ends_later = |other: &Arc<Allocation>| {
                 let remaining = self.before.remaining(other).map_or(15 * MINUTE_MS, |time| time.0);
-                let window = remaining.min(horizon_ms(self.before, head, other));
+                let window = remaining.min(horizon_ms(self.before, head));
                 !other.grant.backfilled && options.time.is_some_and(|time| time.0 <= window)
             };
             let is_old = |other: &Arc<Allocation>| is_old(self.before, head, other, 0);
@@ -360,10 +357,6 @@ impl Step<'_> {
     /// A horizon only grows, and only up to 1.5 times the run time of a job that ends. So no wait,
     /// however long, makes a head reserve behind an old service.
     fn horizons_follow_jobs(&self) -> Checked {
-        if self.before.has_level_9_queue() {
-            return Ok(());
-        }
-
         let now = self.after.clock().now;
         let released = self.events.iter().filter_map(|event| match event {
             Event::Released { allocation, .. } => Some(allocation),
@@ -658,7 +651,7 @@ fn lacks_reservation(state: &State, head: &Request) -> bool {
     let one = GpuRequest { which: GpuChoice::Count(1, share), ..gpus.clone() };
     let one = Claim { gpus: Some(Box::new(one)), ..Claim::clone(claim) };
     let is_young = |held: &Allocation| {
-        !held.overdue && state.clock().now.since(held.grant.clock).0 < horizon_ms(state, head, held)
+        !held.overdue && state.clock().now.since(held.grant.clock).0 < horizon_ms(state, head)
     };
     !state.requests().any(|other| other.reservation().is_some() && order(other) < order(head))
         && state.workers_after(None).any(|worker| {

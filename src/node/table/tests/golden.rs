@@ -506,8 +506,8 @@ fn replacement() -> Vec<Command> {
     ]
 }
 
-/// At level 9, after a job of 20 hours, a request reserves behind a holder until that is 30 hours
-/// old. The table is empty.
+/// A job of 20 hours ends before a request arrives, which then waits behind a holder of 29 hours.
+/// The table is empty.
 fn horizon() -> Vec<Command> {
     let job = |name, gpus| submit(&[claim(name, "z1").gpus_alone(gpus)], waiting(LeaseId(1)));
     let hours = |count: u64| Millis(count * 3_600_000);
@@ -651,12 +651,10 @@ fn play(level: u32) -> String {
 
     played += &play_group(&mut State::at_level(level), "a replacement", replacement());
     played += &play_group(&mut State::at_level(level), "the horizon", horizon());
-    if level > 9 {
-        played += &play_group(&mut State::at_level(level), "a growing horizon", growing_horizon());
-        played += &play_group(&mut State::at_level(level), "waiting slots", waiting_slots());
-        played += &play_group(&mut State::at_level(level), "readiness", readiness());
-        played += &play_group(&mut State::at_level(level), "vacancies", vacancies());
-    }
+    played += &play_group(&mut State::at_level(level), "a growing horizon", growing_horizon());
+    played += &play_group(&mut State::at_level(level), "waiting slots", waiting_slots());
+    played += &play_group(&mut State::at_level(level), "readiness", readiness());
+    played += &play_group(&mut State::at_level(level), "vacancies", vacancies());
     played
 }
 

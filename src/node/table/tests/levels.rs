@@ -55,21 +55,3 @@ fn raised_feature_level_is_a_change_that_enables_its_commands() {
     }
     apply(&mut state, &ORIGIN, &command).0.outcome.unwrap();
 }
-
-/// A stop at level 9 does not record who has requested it, so it keeps no place after an upgrade.
-#[test]
-fn slot_keeps_its_place_only_from_level_10() {
-    let mut table = Table { state: State::at_level(9), ..Table::default() };
-    table.ok(register("w", machine(&[(3, "L4", 24)])));
-    let [early, stopped, late] = ["early", "stopped", "late"].map(|name| {
-        table.grant(Claim { slot: Some(instance(name)), ..claim(name, "w").gpus_alone(1) }).token
-    });
-    table.ok(release("early", early));
-    table.ok(stop("stopped", stopped, ""));
-
-    table.ok(Command::SetFeatureLevel { level: 10 });
-    table.ok(release("stopped", stopped));
-    table.ok(release("late", late));
-    let slots = Vec::from_iter(table.state.vacancies().map(|vacancy| vacancy.slot().as_str()));
-    assert_eq!(slots, ["late"]);
-}

@@ -317,8 +317,7 @@ fn damaged_vacancy_is_rejected() {
         Arc::make_mut(&mut parts.vacancies[0].ended)
     }
     type Spoil = fn(&mut Parts);
-    let spoilt: [(&str, Spoil); 8] = [
-        ("a level without vacancies", |p| p.header.feature_level = 9),
+    let spoilt: [(&str, Spoil); 7] = [
         ("the same vacancy twice", |p| p.vacancies.push(p.vacancies[0].clone())),
         ("a late expiry", |p| p.vacancies[0].until.0 += 1),
         ("no slot", |p| with_claim(ended(p), |claim| claim.slot = None)),

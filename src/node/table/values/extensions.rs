@@ -5,12 +5,12 @@
 //!
 //! # Example
 //!
-//! A release adds `1 => disk_gib: u64, since 10;` to [`WorkerExtensions`]:
+//! A release adds `1 => disk_gib: u64, since 11;` to [`WorkerExtensions`]:
 //!
 //! ```text
 //! disk_gib  bytes   the leader accepts it   an older node
 //! None      0       always                  has the same bytes, and so the same digest
-//! Some(7)   1 7 0   from feature level 10   fails to decode it, and so never drops the field
+//! Some(7)   1 7 0   from feature level 11   fails to decode it, and so never drops the field
 //! ```
 
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{BorrowDecode, Encode};
 
 use super::clock::Restart;
-use crate::levels::{FEATURE_LEVEL_MIN, READINESS_LEVEL, RESTART_LEVEL};
+use crate::levels::FEATURE_LEVEL_MIN;
 
 const END_TAG: u8 = 0;
 
@@ -83,7 +83,7 @@ extensions! {
     /// The later fields of a [`Claim`](crate::Claim).
     pub struct ClaimExtensions {
         /// Whether an adopted instance is ready for requests. A retry may have another value.
-        1 => is_ready: bool, since READINESS_LEVEL;
+        1 => is_ready: bool, since FEATURE_LEVEL_MIN;
     }
 }
 
@@ -97,10 +97,10 @@ extensions! {
     /// The later fields of an [`Allocation`](crate::Allocation). A rule may set one only if the
     /// table has its feature level.
     pub struct AllocationExtensions {
-        1 => restart: Arc<Restart>, since RESTART_LEVEL;
+        1 => restart: Arc<Restart>, since FEATURE_LEVEL_MIN;
         /// Whether all requests to end have come from the owner or the holder, so that the slot
         /// keeps its place. The stop mark cannot show this, because it stores only one request.
-        2 => is_own_stop: bool, since RESTART_LEVEL;
+        2 => is_own_stop: bool, since FEATURE_LEVEL_MIN;
     }
 }
 

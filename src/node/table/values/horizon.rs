@@ -53,10 +53,6 @@ pub(crate) struct JobEnd {
 }
 
 impl Horizon {
-    pub(crate) fn new(typical_age: Millis) -> Horizon {
-        Horizon { typical_age, last_growth: None }
-    }
-
     /// The age at which a holder counts as a service.
     pub(crate) fn age(self) -> Millis {
         self.typical_age.max(HORIZON_MIN)

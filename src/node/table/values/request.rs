@@ -16,7 +16,6 @@ use super::names::{InstanceName, LeaseId, Millis, Revision, Token, WorkerName};
 use super::owner::Owner;
 use super::place::Place;
 use super::quota::Limit;
-use crate::levels::WAITING_SLOT_LEVEL;
 use crate::limits::PRIORITY_MAX;
 
 /// The conditions under which claims compete with others.
@@ -44,8 +43,6 @@ impl RequestOptions {
     /// The lowest feature level at which all nodes accept a request for these claims.
     pub(crate) fn feature_level_with(&self, claims: &[Arc<Claim>]) -> u32 {
         let levels = claims.iter().map(|claim| claim.extensions.feature_level());
-        let waits_for_slot = self.wait.is_some() && claims.iter().any(|claim| claim.slot.is_some());
-        let levels = levels.chain(waits_for_slot.then_some(WAITING_SLOT_LEVEL));
         levels.fold(self.extensions.feature_level(), u32::max)
     }
 }

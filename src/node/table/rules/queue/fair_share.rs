@@ -24,7 +24,6 @@ use crate::limits::LINES_MAX;
 use crate::placement::budget::{Budget, LOOKUP_STEPS};
 use crate::rules::change::Change;
 use crate::state::State;
-use crate::state::queue::level_9;
 use crate::values::allocation::Allocation;
 use crate::values::claim::Claim;
 use crate::values::names::{Millis, Revision};
@@ -70,9 +69,6 @@ impl State {
 
     fn is_passed_over(&self, head: &Request) -> bool {
         let waited = self.clock.now.since(head.turn_clock);
-        if self.has_level_9_queue() {
-            return waited >= level_9::PASSED_OVER_DELAY;
-        }
 
         // An owner with jobs of weeks must not gain a GPU each day, so the head also waits for the
         // job of the last turn. That job may be a server, so this at most doubles the head's wait.
@@ -121,10 +117,7 @@ impl Change<'_> {
     /// the free worker. ann now holds fewer, but has to wait for his job in any case. If she
     /// reserved at once, 7 GPUs would be idle in each of his turns. So he starts up to 8 jobs.
     pub(super) fn continue_turn_before(&mut self, head: &Request, places: &[Place]) -> bool {
-        if self.state.has_level_9_queue()
-            || head.reservation().is_some()
-            || self.state.clock.now.since(head.turn_clock) < ROUND_MIN
-        {
+        if head.reservation().is_some() || self.state.clock.now.since(head.turn_clock) < ROUND_MIN {
             return false;
         }
         let owners = self.with_budget(|state, budget| state.owners_in_turn(head, places, budget));

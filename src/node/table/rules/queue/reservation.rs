@@ -140,11 +140,10 @@ impl State {
     /// That head's reservation then does not keep it from being the first. Otherwise two owners
     /// whose reservations overlap in time could keep a large request from ever reserving.
     fn has_outwaited(&self, head: &Request, other: &Request) -> bool {
-        !self.has_level_9_queue()
-            && other.owner != head.owner
+        other.owner != head.owner
             && other.priority == head.priority
             && other.turn > head.turn
-            && self.clock.now.since(head.turn_clock) >= self.queue.horizon(head.arrived).age()
+            && self.clock.now.since(head.turn_clock) >= self.horizon(head).age()
     }
 
     /// Whether no worker of the places is at its limit of reservations.
@@ -195,10 +194,8 @@ impl Change<'_> {
     /// better place.
     pub(super) fn reserve(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) {
         // The search also examines earlier heads, which may have a selector even if this one has
-        // none. Level 9 must read the same outdated index as a node of 0.6.0.
-        if !self.state.has_level_9_queue() {
-            self.state.refresh_free_index();
-        }
+        // none.
+        self.state.refresh_free_index();
 
         let found = self.with_budget(|state, budget| find(state, head, changed, budget));
         let Some((places, own_rivals)) = found else { return };
@@ -266,8 +263,7 @@ fn find(
     if is_moving && (!is_selective || is_well_placed()) {
         return None;
     }
-    let is_starving =
-        head.standing == Standing::PassedOver && head.computes() && !state.has_level_9_queue();
+    let is_starving = head.standing == Standing::PassedOver && head.computes();
     if !is_starving && !head.claims.iter().any(|claim| could_lose(search, claim, budget)) {
         return None;
     }
@@ -346,9 +342,6 @@ fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mu
     head.wants_gpus()
         && waiting.any(|other| {
             let is_rival = other.owner != head.owner;
-            if state.has_level_9_queue() {
-                return is_rival && has_yet_to_reserve(state, other, places, budget);
-            }
             (is_rival && other.has_same_needs(head))
                 || has_yet_to_reserve(state, other, places, budget)
         })

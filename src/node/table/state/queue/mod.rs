@@ -1,7 +1,6 @@
 //! The waiting requests and their indexes. If a change may let a head proceed, it also schedules a
 //! scan of that head.
 
-pub(crate) mod level_9;
 mod multimap;
 pub(crate) mod scans;
 mod schedule;

@@ -17,8 +17,6 @@ use self::plan::{Plan, RunTimes, Stream, Supply};
 use self::trial::Trial;
 use super::properties::{cases, number};
 use crate::lab::{DAY, HOUR, Job};
-use crate::make::ORIGIN;
-use crate::{Command, FEATURE_LEVEL};
 
 /// The number of labs in CI.
 const CASES: u32 = 10;
@@ -59,7 +57,7 @@ fn check_median(subject: &str, mut percents: Vec<u64>) {
 fn no_request_starves() {
     let waits = in_each_lab(seeds(), |seed| {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut trial = Trial::new(FEATURE_LEVEL, Plan::generate(&mut rng), rng);
+        let mut trial = Trial::new(Plan::generate(&mut rng), rng);
         trial.run()?;
         Ok((trial.longest_wait_percent(), trial.wait_of_bob_percent()))
     });
@@ -71,7 +69,7 @@ fn no_request_starves() {
 
 /// Bob needs two machines, on each of which Ann runs one job a day.
 #[test]
-fn request_that_starves_at_level_9_starts_after_the_upgrade() {
+fn gang_starts_behind_alternating_daily_jobs() {
     let chain = |machine: u32| Stream {
         job: Job { machine: Some(machine), ..Job::new("ann", 1, DAY) },
         run_times: RunTimes::Equal,
@@ -86,12 +84,7 @@ fn request_that_starves_at_level_9_starts_after_the_upgrade() {
         quota_of_ann: None,
     };
 
-    let mut trial = Trial::new(9, plan, StdRng::seed_from_u64(1));
-    let error = trial.run().unwrap_err();
-    assert!(error.contains("is first for"), "{error}");
-
-    trial.lab.apply(&ORIGIN, &Command::SetFeatureLevel { level: FEATURE_LEVEL });
-    trial.forget_waits();
+    let mut trial = Trial::new(plan, StdRng::seed_from_u64(1));
     trial.run().unwrap();
     assert!(trial.wait_of_bob_percent().is_some());
 }

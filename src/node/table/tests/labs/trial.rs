@@ -35,8 +35,8 @@ struct Wait {
 }
 
 impl Trial {
-    pub fn new(feature_level: u32, plan: Plan, rng: StdRng) -> Trial {
-        let mut lab = Lab::at_level(feature_level, plan.machines, plan.gpus);
+    pub fn new(plan: Plan, rng: StdRng) -> Trial {
+        let mut lab = Lab::new(plan.machines, plan.gpus);
         let quota = Quota { gpus: plan.quota_of_ann, ..Quota::default() };
         lab.apply(&ORIGIN, &make::set_quota(Some("ann"), quota));
 
@@ -65,10 +65,6 @@ impl Trial {
             return Err("a snapshot changes the table".into());
         }
         Ok(())
-    }
-
-    pub fn forget_waits(&mut self) {
-        self.waits.clear();
     }
 
     /// The longest time for which a request was first, in percent of the longest job.
