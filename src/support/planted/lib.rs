@@ -88,6 +88,8 @@ bugs! {
         "a grant that nobody has collected waits for evidence";
     StartNotRecorded = "start-not-recorded": "the start of a submitted job is not stored";
     DependsOnProcess = "depends-on-process": "a stored reason contains the process id";
+    OutdatedFreeIndex = "outdated-free-index": "a reservation reads an outdated index of free \
+                                                capacity";
 }
 
 /// Whether this bug is enabled in this process. Panics if [`CHOSEN`] has an unknown name.

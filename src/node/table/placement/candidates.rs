@@ -24,7 +24,7 @@ use super::budget::{Budget, LOOKUP_STEPS, model_steps};
 use crate::limits::GPU_KINDS_MAX;
 use crate::state::State;
 use crate::state::free_capacity::{FreeAmount, Resource};
-use crate::state::indexes::IndexScope;
+use crate::state::free_index::IndexScope;
 use crate::values::claim::{Claim, GpuChoice, GpuRequest, Policy};
 use crate::values::gpu_filter::GpuKind;
 use crate::values::names::WorkerName;
@@ -201,12 +201,7 @@ fn worker_count(state: &State, scopes: &[IndexScope], resource: &Resource) -> us
 }
 
 fn set<'a>(state: &'a State, scope: &IndexScope, resource: &Resource) -> Option<&'a OrdSet<Entry>> {
-    // A replica that has just loaded a snapshot has no stale workers, and would decide differently.
-    debug_assert!(
-        state.indexes.stale.is_empty(),
-        "call `refresh_free_index` before a search with a selector"
-    );
-    state.indexes.by_free.get(&(scope.clone(), resource.clone()))
+    state.workers_by_free().get(&(scope.clone(), resource.clone()))
 }
 
 /// The workers of a tier in these scopes, in the order of the policy.

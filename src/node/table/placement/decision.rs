@@ -67,8 +67,7 @@ pub(crate) struct Unplaced {
     pub claim_count: usize,
 }
 
-/// Decides whether and where all claims are granted now. If a claim has a selector, the index of
-/// free capacity must be up to date.
+/// Decides whether and where all claims are granted now.
 pub(crate) fn decide(
     state: &State,
     claims: &[Arc<Claim>],

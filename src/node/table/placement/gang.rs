@@ -85,7 +85,7 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Places all claims. If a claim has a selector, the index of free capacity must be up to date.
+    /// Places all claims.
     pub fn new(state: &State, claims: &[Arc<Claim>], budget: &mut Budget) -> Result<Plan, Refused> {
         let order = placement_order(claims);
         let mut plan = Plan::default();

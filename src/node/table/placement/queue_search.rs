@@ -39,7 +39,7 @@ const HOLDER_STEPS: u64 = 10;
 const PUT_BACK_HOLDER_STEPS: u64 = 80;
 
 /// A search for the places of some claims, which respects the reservations of all heads before
-/// `order_key`. If a claim has a selector, the index of free capacity must be up to date.
+/// `order_key`.
 #[derive(Clone, Copy)]
 pub(crate) struct QueueSearch<'a> {
     pub state: &'a State,
@@ -243,7 +243,7 @@ impl<'a> QueueSearch<'a> {
     }
 
     /// A fast path of [`QueueSearch::fit`] for a single claim, which tries only this worker. It
-    /// does not need an up-to-date index of free capacity.
+    /// does not read the index of free capacity.
     pub(crate) fn fit_on(self, first: &WorkerName, budget: &mut Budget) -> Option<Vec<Place>> {
         let ([claim], worker) = (self.claims, self.state.worker(first)?) else { return None };
         if worker.phase != WorkerPhase::Ready || !claim.placement.accepts(worker) {

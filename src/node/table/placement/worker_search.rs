@@ -78,8 +78,7 @@ impl Match<'_> {
     }
 }
 
-/// Chooses a worker on which the claim fits. For a claim with a selector, the index of free
-/// capacity must be up to date. `taken` has the workers of the claims of its gang that
+/// Chooses a worker on which the claim fits. `taken` has the workers of the claims of its gang that
 /// [repel](Claim::repels) it.
 pub(crate) fn place(
     state: &State,

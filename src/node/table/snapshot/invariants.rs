@@ -16,7 +16,8 @@ use crate::limits::{
 };
 use crate::state::State;
 use crate::state::free_capacity::Free;
-use crate::state::indexes::{Indexes, advertised_sites, namespace_key, scopes, sites};
+use crate::state::free_index::{FreeSets, scopes};
+use crate::state::indexes::{Indexes, advertised_sites, namespace_key, sites};
 use crate::state::port_pool::{PastPortState, PortUnavailable, Source};
 use crate::state::worker::{HeldAmounts, Worker, WorkerPhase};
 use crate::values::allocation::{
@@ -481,7 +482,7 @@ fn check_indexes(state: &State) -> Result<(), String> {
     let mut state = state.clone();
     state.refresh_free_index();
 
-    let mut by_free: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    let mut by_free = FreeSets::new();
     let mut gpu_owner = BTreeMap::new();
     let (mut gpu_kinds, mut gpu_models) = (OrdMap::new(), OrdMap::new());
     let mut identities = BTreeSet::new();
@@ -531,7 +532,7 @@ fn check_indexes(state: &State) -> Result<(), String> {
 
     let rebuilt = Indexes {
         tombstones_by_age: state.tombstones.iter().map(|(n, d)| (d.revision, n.clone())).collect(),
-        by_free: by_free.into_iter().map(|(k, set)| (k, OrdSet::from_iter(set))).collect(),
+        free: state.indexes.free.clone(),
         gpu_kinds,
         gpu_models,
         gpu_owner: gpu_owner.into_iter().collect(),
@@ -542,7 +543,7 @@ fn check_indexes(state: &State) -> Result<(), String> {
         ..of_allocations
     };
 
-    if rebuilt != state.indexes {
+    if rebuilt != state.indexes || by_free != *state.workers_by_free() {
         return Err("the indexes do not match the maps".into());
     }
     Ok(())

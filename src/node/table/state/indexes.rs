@@ -1,18 +1,16 @@
 //! The indexes over workers and allocations, which keep commands and queries fast.
 
-use std::sync::Arc;
-
 use imbl::{OrdMap, OrdSet};
 use smol_str::SmolStr;
 
 use super::accounts::{AccountCounts, Cap};
 use super::addresses::{Site, comparable};
-use super::free_capacity::{Entries, Free, FreeAmount, Resource};
-use super::worker::{Worker, WorkerPhase};
+use super::free_index::FreeIndex;
+use super::worker::{Worker, WorkerPhase, same_spec};
 use crate::values::allocation::{Allocation, Lease};
 use crate::values::gpu_filter::GpuKind;
 use crate::values::lifecycle::Phase;
-use crate::values::names::{InstanceName, LabelKey, LabelValue, Millis, Revision, WorkerName};
+use crate::values::names::{InstanceName, Millis, Revision, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::quota::Usage;
 use crate::values::vacancy::{OwnedSlot, Vacancy};
@@ -20,29 +18,9 @@ use crate::values::worker_spec::{WorkerIdentity, uuids};
 
 /// Indexes over workers and allocations. They are derived from the maps of the
 /// [`State`](crate::State), so a snapshot does not contain them.
-///
-/// # Index of free capacity
-///
-/// A claim with a selector finds its worker through `by_free`. A claim that names its worker does
-/// not need this index, and one worker may change many times before a selector is used. So a change
-/// does not update `by_free`, but adds the worker to `stale`. Before `by_free` is read,
-/// `State::refresh_free_index` brings it up to date.
-///
-/// The number of stale entries is limited by [`STALE_SCOPES_MAX`], which bounds the time of that
-/// update. A worker beyond the limit is updated in `by_free` immediately (decision 25).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Indexes {
-    /// The `Ready` workers ordered by free capacity, for each resource: one set of all workers, and
-    /// one for each label. It is correct except for the workers in `stale`.
-    pub by_free: OrdMap<(IndexScope, Resource), OrdSet<(FreeAmount, WorkerName)>>,
-    /// The workers whose entries in `by_free` are outdated, with the values that `by_free` has for
-    /// them.
-    pub stale: OrdMap<WorkerName, Free>,
-    /// The number of scopes of all stale workers, which is the number of entries to update for each
-    /// resource.
-    pub stale_scopes: usize,
-    /// The number of immediate updates since `by_free` was last brought up to date.
-    pub immediate_moves: usize,
+    pub free: FreeIndex,
     /// The number of GPUs of each kind, on all workers.
     pub gpu_kinds: OrdMap<GpuKind, u64>,
     /// The number of GPUs of each model, on all workers.
@@ -103,22 +81,6 @@ pub(crate) struct Indexes {
     pub ends: OrdSet<(Millis, InstanceName)>,
     /// The names that have a tombstone, oldest first.
     pub tombstones_by_age: OrdSet<(Revision, InstanceName)>,
-}
-
-/// The highest value of `Indexes::stale_scopes`. To bring `by_free` up to date takes one to three
-/// microseconds for each scope, and the next command waits for it.
-pub(crate) const STALE_SCOPES_MAX: usize = 8192;
-
-/// The index is refreshed after this many immediate updates for each stale worker. A refresh
-/// empties `stale`, so that workers which change often can be deferred again. At worst it adds a
-/// quarter to the cost of the immediate updates.
-pub(super) const MOVED_AT_ONCE_PER_STALE: usize = 4;
-
-/// The workers that one index covers: all, or those with a specific label.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum IndexScope {
-    All,
-    Label(LabelKey, LabelValue),
 }
 
 impl Indexes {
@@ -262,7 +224,7 @@ impl Indexes {
             self.not_ready.insert(new.name.clone());
         }
 
-        self.replace_free(old, new);
+        self.free.replace(old, new);
         if same_spec(old, new) {
             return;
         }
@@ -301,82 +263,6 @@ impl Indexes {
             self.advertised.extend(advertised_sites(new));
         }
     }
-
-    /// Records that the free capacity of a worker has changed from `before` to `after`.
-    ///
-    /// Usually the worker becomes stale. It stops being stale once its capacity is again the one in
-    /// `by_free`, as after a grant and its release.
-    pub(super) fn free_changed(&mut self, worker: &Worker, before: Free, after: Free) {
-        if let Some(indexed) = self.stale.get(&worker.name) {
-            if *indexed == after {
-                self.stale.remove(&worker.name);
-                self.stale_scopes -= scope_count(worker);
-            }
-            return;
-        }
-        let scopes = self.stale_scopes + scope_count(worker);
-        if scopes > STALE_SCOPES_MAX {
-            self.immediate_moves += 1;
-            return self.move_free(Some((worker, before)), Some((worker, after)));
-        }
-        self.stale.insert(worker.name.clone(), before);
-        self.stale_scopes = scopes;
-    }
-
-    /// Replaces the entries in `by_free` of the worker `old` with those of `new`. Afterwards the
-    /// worker is not stale.
-    pub(super) fn replace_free(&mut self, old: Option<&Worker>, new: Option<&Worker>) {
-        let mut indexed_free = |worker: &Worker| match self.stale.remove(&worker.name) {
-            Some(free) => {
-                self.stale_scopes -= scope_count(worker);
-                free
-            }
-            None => Free::on(worker),
-        };
-        let old = old.map(|worker| (worker, indexed_free(worker)));
-        self.move_free(old, new.map(|worker| (worker, Free::on(worker))));
-    }
-
-    /// Moves a worker within `by_free`. `old` must have the values that the index has now.
-    fn move_free(&mut self, old: Option<(&Worker, Free)>, new: Option<(&Worker, Free)>) {
-        let is_same_spec = same_spec(old.as_ref().map(|s| s.0), new.as_ref().map(|s| s.0));
-        let has_same_gpus = matches!((&old, &new), (Some((_, old)), Some((_, new)))
-            if is_same_spec && old.has_same_gpus(new));
-        let entries = |side: &Option<(&Worker, Free)>| match side {
-            None => Entries::new(),
-            Some((_, free)) if has_same_gpus => free.entries_without_gpus(),
-            Some((worker, free)) => free.entries(&worker.spec),
-        };
-        let (before, after) = (entries(&old), entries(&new));
-        let stays = |entry: &&_| is_same_spec && before.contains(entry) && after.contains(entry);
-
-        if let Some((worker, _)) = old {
-            for (resource, amount) in before.iter().filter(|entry| !stays(entry)) {
-                for scope in scopes(worker) {
-                    self.remove_free((scope, resource.clone()), &(*amount, worker.name.clone()));
-                }
-            }
-        }
-
-        if let Some((worker, _)) = new {
-            for (resource, amount) in after.iter().filter(|entry| !stays(entry)) {
-                for scope in scopes(worker) {
-                    let set = self.by_free.entry((scope, resource.clone())).or_default();
-                    set.insert((*amount, worker.name.clone()));
-                }
-            }
-        }
-    }
-
-    fn remove_free(&mut self, key: (IndexScope, Resource), entry: &(FreeAmount, WorkerName)) {
-        let emptied = self.by_free.get_mut(&key).is_some_and(|set| {
-            set.remove(entry);
-            set.is_empty()
-        });
-        if emptied {
-            self.by_free.remove(&key);
-        }
-    }
 }
 
 /// Adds or subtracts one. A key without a count is absent.
@@ -396,21 +282,6 @@ pub(super) fn count_down<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K) {
             counts.remove(key);
         }
     }
-}
-
-/// The scopes that a worker belongs to.
-pub(crate) fn scopes(worker: &Worker) -> impl Iterator<Item = IndexScope> + '_ {
-    let labels = worker.spec.labels.iter();
-    std::iter::once(IndexScope::All)
-        .chain(labels.map(|(k, v)| IndexScope::Label(k.clone(), v.clone())))
-}
-
-fn same_spec(old: Option<&Worker>, new: Option<&Worker>) -> bool {
-    old.zip(new).is_some_and(|(old, new)| Arc::ptr_eq(&old.spec, &new.spec))
-}
-
-fn scope_count(worker: &Worker) -> usize {
-    1 + worker.spec.labels.len()
 }
 
 /// The port ranges of a worker with its address. Empty if the address is not compared between

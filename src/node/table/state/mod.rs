@@ -16,6 +16,7 @@ mod counted_resources;
 pub(crate) mod demand;
 pub(crate) mod fence;
 pub(crate) mod free_capacity;
+pub(crate) mod free_index;
 mod held_resources;
 pub(crate) mod indexes;
 mod kept_ports;
@@ -38,7 +39,8 @@ use self::certificates::{CertificateRecord, Certificates};
 use self::demand::Demand;
 use self::fence::Fence;
 use self::free_capacity::Free;
-use self::indexes::{Indexes, MOVED_AT_ONCE_PER_STALE};
+use self::free_index::FreeSets;
+use self::indexes::Indexes;
 use self::queue::Queue;
 use self::quotas::Quotas;
 use self::worker::Worker;
@@ -426,30 +428,24 @@ impl State {
         let result = change(worker);
         let after = Free::on(worker);
         if after != before {
-            self.indexes.free_changed(worker, before, after);
+            self.indexes.free.record_change(worker, before, after);
         }
         Some(result)
     }
 
-    /// Brings the index of free capacity up to date if many workers had to be updated immediately.
-    ///
-    /// A worker stays in `stale` until the next refresh, even if it never changes again, as when a
-    /// cluster fills up. Such workers can fill `stale`, and then every change of another worker
-    /// pays for an immediate update.
-    pub(crate) fn refresh_free_index_if_due(&mut self) {
-        let Indexes { stale, immediate_moves, .. } = &self.indexes;
-        if *immediate_moves > MOVED_AT_ONCE_PER_STALE * stale.len() {
-            self.refresh_free_index();
-        }
+    /// The index of free capacity. It is always up to date.
+    pub(crate) fn workers_by_free(&self) -> &FreeSets {
+        self.indexes.free.current(&self.workers)
     }
 
-    /// Brings `Indexes::by_free` up to date. Callers must do this before they read it.
+    /// Makes the next [`State::workers_by_free`] cheaper. No result depends on this call.
     pub(crate) fn refresh_free_index(&mut self) {
-        self.indexes.immediate_moves = 0;
-        while let Some((name, _)) = self.indexes.stale.get_min() {
-            let worker = self.workers.get(name);
-            let Some(worker) = worker else { unreachable!("a removed worker is not stale") };
-            self.indexes.replace_free(Some(worker), Some(worker));
+        self.indexes.free.refresh(&self.workers);
+    }
+
+    pub(crate) fn refresh_free_index_if_due(&mut self) {
+        if self.indexes.free.is_refresh_due() {
+            self.refresh_free_index();
         }
     }
 

@@ -512,3 +512,8 @@ impl Claim {
         excluded.is_some_and(|gpus| gpus.is_empty() || gpus.contains(&index))
     }
 }
+
+/// Whether both versions of a worker exist, and share their spec.
+pub(super) fn same_spec(old: Option<&Worker>, new: Option<&Worker>) -> bool {
+    old.zip(new).is_some_and(|(old, new)| Arc::ptr_eq(&old.spec, &new.spec))
+}

@@ -1,7 +1,7 @@
 //! Tests of placement: the choice of a worker for a claim with a selector.
 
 use super::*;
-use crate::state::indexes::STALE_SCOPES_MAX;
+use crate::state::free_index::STALE_SCOPES_MAX;
 
 /// A table with the workers `w0`, `w1` and so on, which have these numbers of ports. For example,
 /// `w1` has the labels `n=1` and `parity=odd`.
@@ -198,6 +198,27 @@ fn three_ports_in_a_zone() -> WorkerSpec {
     with(spec(&[("service", 1, 3)], &[]), |s| s.labels = labels(&[("zone", "a")]))
 }
 
+/// No rule has to refresh the index before it reads it, and a read does not hide a later change.
+#[test]
+fn index_of_free_capacity_is_current_without_a_refresh() {
+    let mut table = fleet(&[4, 4]);
+    let check = |table: &Table| {
+        assert_eq!(table.state.workers_by_free(), rebuilt(&table.state).unwrap().workers_by_free());
+    };
+
+    let first = table.grant(claim("a", "w0").count(1));
+    check(&table);
+    table.ok(release("a", first.token));
+    check(&table);
+    table.ok(phase("w0", WorkerPhase::Cordoned));
+    check(&table);
+
+    table.grant(claim("b", "w1").count(1));
+    check(&table);
+    table.grant(claim("c", "any").count(1).select("", Policy::Binpack));
+    check(&table);
+}
+
 /// A claim that names its worker does not update the index of free capacity, but marks the worker
 /// as stale. A selection must be correct even after such claims on more workers than can be stale.
 #[test]
@@ -208,7 +229,7 @@ fn selection_is_correct_after_changes_on_more_workers_than_can_be_stale() {
     let mut ok = |command: &Command| {
         let (applied, _) = apply(&mut state, &ORIGIN, command);
         let outcome = applied.outcome.unwrap();
-        assert!(state.indexes.stale_scopes <= STALE_SCOPES_MAX);
+        assert!(state.indexes.free.stale_scopes() <= STALE_SCOPES_MAX);
         (outcome, state.clone())
     };
     for i in 0..workers {
@@ -225,7 +246,7 @@ fn selection_is_correct_after_changes_on_more_workers_than_can_be_stale() {
     let last = last.unwrap();
     let release = ReleaseFacts::by_holder(last.token);
     let (_, state) = ok(&Command::Release { name: last.name().clone(), facts: release });
-    assert!(!state.indexes.stale.is_empty(), "no selection has refreshed the index");
+    assert!(state.indexes.free.stale_scopes() > 0, "no selection has refreshed the index");
     check_invariants(&state).unwrap();
     let at = |policy| {
         let asked = claim("selected", "any").count(1).select("zone=a", policy);
@@ -248,7 +269,7 @@ fn permanently_changed_workers_do_not_stay_stale() {
     let mut state = State::default();
     let mut ok = |command: &Command| {
         let (applied, _) = apply(&mut state, &ORIGIN, command);
-        (applied.outcome.unwrap(), state.indexes.immediate_moves)
+        (applied.outcome.unwrap(), state.indexes.free.immediate_moves())
     };
     for i in 0..workers {
         ok(&register(&name(i), three_ports_in_a_zone()));

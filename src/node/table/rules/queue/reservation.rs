@@ -193,10 +193,6 @@ impl Change<'_> {
     /// Gives a head a reservation if it needs one and may have one, or moves its reservation to a
     /// better place.
     pub(super) fn reserve(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) {
-        // The search also examines earlier heads, which may have a selector even if this one has
-        // none.
-        self.state.refresh_free_index();
-
         let found = self.with_budget(|state, budget| find(state, head, changed, budget));
         let Some((places, own_rivals)) = found else { return };
         if self.continue_turn_before(head, &places) {
