@@ -14,6 +14,7 @@
 
 mod command;
 mod http;
+mod mark;
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -28,6 +29,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
+use self::mark::{Mark, own_reason};
 use super::holder::find_again;
 use super::spec::{JobSpec, SUMMARY_TARGET};
 
@@ -36,8 +38,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Timeout of one check. Some servers run their model to answer it. A command gets
 /// `--unhealthy-after` if that is longer, because its request may queue behind those of users.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The reason of each mark that `run` sets ends with this text.
-const SIGNATURE: &str = " (checked by run)";
 /// Time between two reads of the mark. A restore or a delayed request can bring back an old state.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -220,12 +220,9 @@ async fn correct_mark(
     verdict: &watch::Receiver<Option<String>>,
 ) -> Result<(), ClientError> {
     let Some(found) = find_again(client, held).await? else { return Ok(()) };
-    if found.unhealthy.as_ref().is_some_and(|mark| !mark.reason.ends_with(SIGNATURE)) {
-        return Ok(());
-    }
 
-    let failure = verdict.borrow().as_ref().map(|failure| format!("{failure}{SIGNATURE}"));
-    if found.unhealthy.is_some() != failure.is_some() {
+    let failure = verdict.borrow().as_deref().map(own_reason);
+    if let (Mark::Absent, Some(_)) | (Mark::Own, None) = (Mark::of(&found), &failure) {
         client.set_health(&found.name, found.token, failure.as_deref()).await?;
     }
     Ok(())
