@@ -147,7 +147,7 @@ def test_last_view_stays_during_an_outage(view: View, pw: Client, unreachable: C
 )
 def test_pending_instance_is_retried_with_a_backoff(waited: int, idle: int, is_due: bool) -> None:
     mi = rows.instance(1)
-    mi.worker_id, mi.state, mi.state_message = None, "pending", f"{server.PREFIX}GPU 0 is held"
+    mi.worker_id, mi.state, mi.state_message = None, "pending", "portwarden: GPU 0 is held"
     mi.updated_at = datetime.now(timezone.utc) - timedelta(seconds=idle)
     mi.created_at = mi.updated_at - timedelta(seconds=waited)
     assert server.Scheduler(CONFIG)._should_schedule(mi) == is_due

@@ -14,10 +14,9 @@ from gpustack.schemas.models import ModelInstance, role_effective_model
 from gpustack.server import server
 
 from .parts import Part, match_gpus, needs_whole_gpus, shares_of, vram_of
+from .state_message import Tag
 from .view import View
 
-PREFIX = "portwarden: "
-"""Begins each line that this module adds to the state of a pending instance."""
 LINES_MAX = 16
 SCAN_INTERVAL = 5
 
@@ -38,7 +37,7 @@ class Scheduler(scheduler.Scheduler):
 
     def _should_schedule(self, instance: Any) -> bool:
         is_pending = instance.state == "pending" and instance.worker_id is None
-        if is_pending and PREFIX in (instance.state_message or ""):
+        if is_pending and Tag.OBSTACLE.is_on(instance):
             # The delay grows with the wait, until GPUStack's own limit of 90 s applies.
             idle = datetime.now(timezone.utc) - instance.updated_at.replace(tzinfo=timezone.utc)
             if idle > (instance.updated_at - instance.created_at) / 2:
@@ -57,7 +56,7 @@ def install(view: View, replace: Callable[[Any, str, Any], None] = setattr) -> N
         lines += _describe_gpus(view, workers, self._model)
         if len(lines) > LINES_MAX:
             lines[LINES_MAX:] = [f"{len(lines) - LINES_MAX} more; see `portwarden gpus`"]
-        return workers, messages + [f"{PREFIX}{line}." for line in lines]
+        return workers, messages + [Tag.OBSTACLE.message(f"{line}.") for line in lines]
 
     replace(StatusFilter, "filter", filter_workers)
     replace(ResourceView, "allocatable", lambda *args, **named: allocatable(view, *args, **named))

@@ -2,7 +2,7 @@
 
 If portwarden refuses a part, the whole instance is placed again:
 
-1. The instance gets the state ERROR, with `NO_GRANT` and the refusal in its message.
+1. The instance gets the state ERROR, with `Tag.NO_GRANT` and the refusal in its message.
 2. Each worker that sees this state stops its part, and releases it.
 3. The main worker deletes the instance, with a backoff for each model. GPUStack creates another.
 
@@ -46,11 +46,11 @@ from portwarden_client import (
 
 from .grants import Container, Grants, is_released, is_unused
 from .parts import WORKER_LABEL, Part, allocation_name, placements
+from .state_message import Tag
 from .view import describe_port_holders
 
 log = logging.getLogger(__name__)
 
-NO_GRANT = "no grant from portwarden: "
 UNAVAILABLE = -1
 """A key in `ServeManager._assigned_ports` for the ports of others. Instances have positive ids."""
 RECONCILE_INTERVAL = 2.0
@@ -183,8 +183,8 @@ class ServeManager(serve_manager.ServeManager):
                 # An outage must not cost the instance its place. GPUStack repeats the start.
                 raise
             if mi.worker_id != self._worker_id:
-                self._refusals[mi.id] = f"{NO_GRANT}{error}"
-            raise RuntimeError(f"{NO_GRANT}{error}") from error
+                self._refusals[mi.id] = Tag.NO_GRANT.message(error)
+            raise RuntimeError(Tag.NO_GRANT.message(error)) from error
 
     def _restart_error_model_instance(self, mi: Any) -> None:
         """Postpones a restart that cannot succeed, because GPUStack keeps only two starts' logs."""
@@ -332,7 +332,7 @@ class ServeManager(serve_manager.ServeManager):
             try:
                 self._grants.claim(part, None)
             except Refused as error:
-                self._refusals[mi.id] = f"{NO_GRANT}{error}"
+                self._refusals[mi.id] = Tag.NO_GRANT.message(error)
         elif part.ports and self._keeps_grant_for_restart(mi):
             # The agent has noticed the crash first.
             self._grants.keep_for_restart(part)
@@ -445,7 +445,7 @@ class ServeManager(serve_manager.ServeManager):
 
 
 def _is_refused(mi: Any) -> bool:
-    return mi.state == State.ERROR and NO_GRANT in (mi.state_message or "")
+    return mi.state == State.ERROR and Tag.NO_GRANT.is_on(mi)
 
 
 def _is_settled(mi: Any, held: Allocation | None) -> bool:
