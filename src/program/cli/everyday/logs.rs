@@ -89,9 +89,9 @@ async fn print(
         let record = &submission.jobs[&index];
         let (state, reason) = (record.state(), &record.reason);
         if is_empty && state != State::Running && reported.replace(state) != Some(state) {
-            let text =
-                format!("{} has no output: {state}; {reason}", submission.spec.name_of(index));
-            output::note(text.trim_end_matches("; "));
+            let name = submission.spec.name_of(index);
+            let separator = if reason.is_empty() { "" } else { "; " };
+            output::note(&format!("{name} has no output: {state}{separator}{reason}"));
         }
         if !follow || !state.is_active() {
             return Ok(());

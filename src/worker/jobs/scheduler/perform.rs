@@ -415,8 +415,9 @@ fn time_out(backlog: &mut Backlog, index: u32) -> io::Result<()> {
         return Ok(());
     }
 
-    let why = format!("not granted within --wait; {}", record.reason);
-    let failed = record.exited(State::Failed, why.trim_end_matches("; "), Some(NOT_GRANTED));
+    let separator = if record.reason.is_empty() { "" } else { "; " };
+    let why = format!("not granted within --wait{separator}{}", record.reason);
+    let failed = record.exited(State::Failed, &why, Some(NOT_GRANTED));
     backlog.submission.advance(index, failed).map(drop)
 }
 

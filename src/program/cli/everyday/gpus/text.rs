@@ -29,7 +29,8 @@ const NO_GPUS: &str = "no GPUs; `portwarden gpus --all` covers all workers";
 /// Formats one line for each GPU, without colors. `now_ms` is Unix time.
 pub(super) fn wide(overview: &Overview, now_ms: u64) -> String {
     let notes = |gpu: &Gpu| {
-        gpu.unknown.iter().map(|why| format!("usage unknown: {why}")).chain(marks(gpu)).join("; ")
+        let marks = marks(gpu).into_iter().map(|(Mark::Idle(text) | Mark::Fault(text))| text);
+        gpu.unknown.iter().map(|why| format!("usage unknown: {why}")).chain(marks).join("; ")
     };
     let gpus = Table::of(&overview.gpus)
         .column(Fixed, "WORKER", |gpu| &gpu.worker)
@@ -172,9 +173,9 @@ fn bar(gpu: &Gpu) -> String {
 /// The holders and the marks of a GPU, in their colors.
 fn remarks(gpu: &Gpu, now_ms: u64) -> Vec<String> {
     let holders = users(gpu, now_ms).map(|user| printable(&user));
-    let marks = marks(gpu).into_iter().map(|mark| match gpu.idle {
-        Some(true) if mark.starts_with("idle") => style(mark).yellow().bold().to_string(),
-        _ => style(printable(&mark)).red().bold().to_string(),
+    let marks = marks(gpu).into_iter().map(|mark| match mark {
+        Mark::Idle(text) => style(text).yellow().bold().to_string(),
+        Mark::Fault(text) => style(printable(&text)).red().bold().to_string(),
     });
     holders.chain(marks).collect()
 }
@@ -224,21 +225,28 @@ fn short_owner(owner: &str) -> &str {
     owner.strip_prefix("unix:").unwrap_or(owner)
 }
 
-fn marks(gpu: &Gpu) -> Vec<String> {
+/// A condition of a GPU that needs attention, with its text.
+enum Mark {
+    Idle(String),
+    Fault(String),
+}
+
+fn marks(gpu: &Gpu) -> Vec<Mark> {
     let mut marks = Vec::new();
     for holder in gpu.holders.iter().filter(|holder| holder.overused == Some(true)) {
         let used = gib(holder.used_bytes.unwrap_or(0));
         let granted = gib(holder.granted_bytes);
-        marks.push(format!("overused: {} uses {used} of {granted}", holder.name));
+        marks.push(Mark::Fault(format!("overused: {} uses {used} of {granted}", holder.name)));
     }
     if marks.is_empty() && gpu.overused == Some(true) {
-        marks.push("overused".into());
+        marks.push(Mark::Fault("overused".into()));
     }
     if gpu.idle == Some(true) {
-        marks.push(format!("idle for {}", duration(gpu.idle_ms.unwrap_or(0))));
+        let idle = format!("idle for {}", duration(gpu.idle_ms.unwrap_or(0)));
+        marks.push(Mark::Idle(idle));
     }
     if let Some(reason) = &gpu.quarantined {
-        marks.push(format!("quarantined: {reason}"));
+        marks.push(Mark::Fault(format!("quarantined: {reason}")));
     }
     marks
 }
