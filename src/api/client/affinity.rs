@@ -16,6 +16,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic_types::StatusExt as _;
 
+use super::endpoint_error::Cause;
 use super::replaced::ReplacedClusters;
 use super::saved_members::{Members, SavedMembers};
 
@@ -76,9 +77,9 @@ impl Affinity {
         }
     }
 
-    /// Records the error of a node that belongs to the wrong cluster, and returns a text that says
+    /// Records the error of a node that belongs to the wrong cluster, and returns a cause that says
     /// how to use that node on purpose. Returns `None` for all other errors.
-    pub fn record_refusal(&self, status: &Status) -> Option<String> {
+    pub fn record_refusal(&self, status: &Status) -> Option<Cause> {
         let Some(OtherNode { cluster_id: other, .. }) = OtherNode::of(status) else {
             return self.replaced.describe_refusal(status);
         };
@@ -92,11 +93,11 @@ impl Affinity {
             Some(file) => format!("delete {} and ", file.display()),
             None => String::new(),
         };
-        Some(format!(
+        Some(Cause::OtherCluster(format!(
             "{OTHER_CLUSTER}, {other}, while cluster {cluster_id} of this client may still run at \
              {} (to switch on purpose, {delete}restart this program)",
             endpoints.join(", ")
-        ))
+        )))
     }
 
     /// Whether an unrelated cluster has refused a request since the last call of this function.

@@ -7,7 +7,7 @@ use portwarden_proto::v1;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
-use super::call::with_endpoint;
+use super::endpoint_error::EndpointErrors;
 use super::error::{AttemptError, classify};
 use super::{Client, ClientError};
 
@@ -91,7 +91,7 @@ impl Client {
 
             let left = self.timeout.saturating_sub(last_progress.elapsed());
             if rotation.failed(&why) || left.is_zero() {
-                let why = with_endpoint(rotation.endpoint(), why);
+                let why = EndpointErrors::at(&rotation.endpoint().name, why);
                 let overloaded = requested_pause.is_some();
                 return Err(ClientError::Unavailable { why, overloaded }.into());
             }
@@ -113,7 +113,7 @@ async fn copy<W: Write>(
     loop {
         let piece = timeout(client.timeout, pieces.message()).await.map_err(|_| {
             let why = format!("no data for {} ms", client.timeout.as_millis());
-            CopyError::Attempt(AttemptError::Uncertain { why })
+            CopyError::Attempt(AttemptError::Uncertain { why: why.into() })
         })?;
         let Some(piece) = piece.map_err(|status| CopyError::Attempt(classify(status)))? else {
             return Ok(copied);

@@ -5,6 +5,7 @@
 //! outcome is uncertain, and what a refused retry proves. The table of all methods is in
 //! [`methods`](portwarden_proto::methods).
 
+use std::fmt::Display;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use tonic_prost::ProstCodec;
 
 use super::Client;
 use super::batch::{self, Command, Payload};
+use super::endpoint_error::EndpointErrors;
 use super::endpoints::NamedChannel;
 use super::error::{AttemptError, ClientError, Result, classify};
 use super::replaced::predecessors_in;
@@ -175,7 +177,7 @@ impl Client {
                 method = path,
                 %request_id,
                 attempt,
-                errors = rotation.errors(),
+                errors = %rotation.errors(),
                 "an attempt failed"
             );
 
@@ -190,7 +192,7 @@ impl Client {
         let errors = rotation.errors();
         Err(match uncertain.clone() {
             Some(uncertain) => ClientError::OutcomeUnknown { why: uncertain },
-            None if errors.is_empty() => {
+            None if errors.0.is_empty() => {
                 let why = "the timeout is too short for a single attempt".into();
                 ClientError::Unavailable { why, overloaded: false }
             }
@@ -243,7 +245,7 @@ impl Client {
         let response =
             send_unary(method.info.path, endpoint, request, request_id, time_limit).await?;
         Res::decode(response).map_err(|error| AttemptError::Uncertain {
-            why: format!("cannot decode the response: {error}"),
+            why: format!("cannot decode the response: {error}").into(),
         })
     }
 
@@ -293,14 +295,14 @@ impl Client {
 
         match called.await {
             Ok((id, _)) if id.is_empty() => {
-                Err(unavailable(format!("{} has not joined its cluster yet", endpoint.name)))
+                Err(unavailable(format!("{} has not joined its cluster yet", endpoint.name).into()))
             }
             Ok((id, predecessors)) => {
                 Ok((id, predecessors.iter().map(ToString::to_string).collect()))
             }
             Err(AttemptError::Refused(refused)) => Err(ClientError::Refused(refused)),
             Err(AttemptError::NotDone { why, .. } | AttemptError::Uncertain { why }) => {
-                Err(unavailable(with_endpoint(&endpoint, why)))
+                Err(unavailable(EndpointErrors::at(&endpoint.name, why)))
             }
         }
     }
@@ -340,7 +342,7 @@ fn decode<Res: Message + Default>(method: MethodInfo, response: Bytes) -> Result
     Res::decode(response).map_err(|error| {
         let why = format!("cannot decode the response: {error}");
         match method.effect {
-            Effect::Read => ClientError::Unavailable { why, overloaded: false },
+            Effect::Read => ClientError::Unavailable { why: why.into(), overloaded: false },
             _ => ClientError::OutcomeUnknown { why },
         }
     })
@@ -360,7 +362,7 @@ async fn call_endpoint<T>(
     let response = async {
         grpc.ready()
             .await
-            .map_err(|e| AttemptError::NotDone { why: e.to_string(), pause: None })?;
+            .map_err(|e| AttemptError::NotDone { why: e.to_string().into(), pause: None })?;
         let response = call(&mut grpc).await;
         let headers = response.as_ref().map_or_else(Status::metadata, Response::metadata);
         endpoint.affinity.replaced.read_header(headers);
@@ -380,7 +382,7 @@ async fn call_endpoint<T>(
     endpoint.record(has_answered);
     response.unwrap_or_else(|_| {
         Err(AttemptError::Uncertain {
-            why: format!("no response within {} ms", time_limit.as_millis()),
+            why: format!("no response within {} ms", time_limit.as_millis()).into(),
         })
     })
 }
@@ -394,7 +396,7 @@ fn is_from_node(status: &Status) -> bool {
 }
 
 /// Prefixes an error text with the endpoint that caused it.
-pub(super) fn with_endpoint(endpoint: &NamedChannel, why: String) -> String {
+pub(super) fn with_endpoint(endpoint: &NamedChannel, why: impl Display) -> String {
     format!("{}: {why}", endpoint.name)
 }
 

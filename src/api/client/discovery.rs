@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Client;
 use super::affinity::OTHER_CLUSTER;
+use super::endpoint_error::Cause;
 use super::endpoints::NamedChannel;
 use super::error::AttemptError;
 
@@ -36,7 +37,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An endpoint that has answered, or the name of one that has not, with the reason.
-type Asked = Result<Arc<NamedChannel>, (String, String)>;
+type Asked = Result<Arc<NamedChannel>, (String, Cause)>;
 
 impl Client {
     /// Returns the first endpoint that answers. Asks the next one when one fails, or after
@@ -46,7 +47,7 @@ impl Client {
         endpoints: &[Arc<NamedChannel>],
         hedge_delay: Duration,
         deadline: Instant,
-    ) -> Result<Arc<NamedChannel>, BTreeMap<String, String>> {
+    ) -> Result<Arc<NamedChannel>, BTreeMap<String, Cause>> {
         let deadline = deadline.min(Instant::now() + ROUND_TIMEOUT);
         let known = endpoints.iter().map(|endpoint| self.ask(endpoint.clone(), None, deadline));
         let mut next = known.map(FutureExt::boxed).chain([self.ask_saved_members().boxed()]);
@@ -90,12 +91,12 @@ impl Client {
                 if self.endpoint_list().set_members(&endpoint, response) {
                     return Ok(endpoint);
                 }
-                OTHER_CLUSTER.into()
+                Cause::OtherCluster(OTHER_CLUSTER.into())
             }
             // The node has responded, if only with a refusal, so it is alive. The caller's own
             // request will return the reason.
             Err(_) if cluster_id.is_none() && endpoint.answered().is_some() => return Ok(endpoint),
-            Ok(_) => OTHER_CLUSTER.into(),
+            Ok(_) => Cause::OtherCluster(OTHER_CLUSTER.into()),
             Err(AttemptError::Refused(refused)) => refused.status.message().into(),
             Err(AttemptError::NotDone { why, .. } | AttemptError::Uncertain { why }) => why,
         };
@@ -117,7 +118,7 @@ impl Client {
 
     async fn ask_all(&self, all: Vec<Arc<NamedChannel>>, cluster_id: Option<&str>) -> Asked {
         if all.is_empty() {
-            return Err(Default::default());
+            return Err((String::new(), "there is no endpoint to ask".into()));
         }
         let deadline = Instant::now() + OTHERS_TIMEOUT;
         let asked = all.into_iter().map(|one| self.ask(one, cluster_id, deadline).boxed());
@@ -130,6 +131,6 @@ impl Client {
 pub(super) async fn refresh_members(client: Client, endpoint: Arc<NamedChannel>) {
     let deadline = Instant::now() + client.shared.attempt_timeout;
     if let Err((endpoint, why)) = client.ask(endpoint, None, deadline).await {
-        tracing::debug!(endpoint, why, "cannot refresh the member list");
+        tracing::debug!(endpoint, %why, "cannot refresh the member list");
     }
 }

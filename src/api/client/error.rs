@@ -4,13 +4,13 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use portwarden_dialer::error::{describe_cause, is_connect_error, is_tls_mismatch, is_unreachable};
+use portwarden_dialer::error::{ConnectionError, is_connect_error};
 use portwarden_proto::{DOMAIN, Precondition, Reason};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use super::affinity::OTHER_CLUSTER;
-use super::replaced::is_replaced;
+use super::endpoint_error::{Cause, EndpointErrors};
+use super::old_errors;
 
 /// The result of a call.
 pub type Result<T, E = ClientError> = std::result::Result<T, E>;
@@ -30,7 +30,7 @@ pub enum ClientError {
     /// `overloaded` is true if every endpoint that answered was overloaded. `why` has the last
     /// error of each endpoint.
     #[error("{}: {why}", summarize(why))]
-    Unavailable { why: String, overloaded: bool },
+    Unavailable { why: EndpointErrors, overloaded: bool },
     /// The change may or may not be done. Retry the call with the same uid or token to find out.
     ///
     /// If a request got no result, `why` has its id, for a search in the logs of the nodes.
@@ -58,6 +58,12 @@ impl Refused {
     pub fn waiting_request(&self) -> Option<(&str, u64)> {
         let facts = &self.details.error_info()?.metadata;
         Some((facts.get("uid")?, facts.get("ticket")?.parse().ok()?))
+    }
+
+    /// The names of allocations that hold a missing port or GPU. The list can be incomplete.
+    pub fn holders(&self) -> Vec<&str> {
+        let names = self.details.error_info().and_then(|info| info.metadata.get("holders"));
+        names.map_or_else(Vec::new, |names| names.split_terminator(',').collect())
     }
 
     /// If the request was refused because its uids have expired, returns the current revision. A
@@ -97,7 +103,8 @@ impl ClientError {
     /// code says enough, and for reasons that only newer versions have.
     pub fn reason(&self) -> Option<Reason> {
         match self {
-            ClientError::Refused(refused) => own_reason(&refused.details),
+            ClientError::Refused(refused) => own_reason(&refused.details)
+                .or_else(|| old_errors::reason_of_denial(&refused.status)),
             _ => None,
         }
     }
@@ -141,42 +148,37 @@ impl ClientError {
         Status::with_error_details(code, message, details)
     }
 
-    /// Returns true if the TLS settings of this client do not match those of a node. The same call
-    /// then fails again until somebody corrects the settings.
+    /// Returns true if no endpoint has served the call, and the TLS settings of one do not match
+    /// those of this client. The same call then fails again until somebody corrects the settings.
     pub fn is_tls_mismatch(&self) -> bool {
-        match self {
-            ClientError::Unavailable { why, .. } | ClientError::OutcomeUnknown { why } => {
-                is_tls_mismatch(why)
-            }
-            ClientError::Endpoint { .. } | ClientError::Refused(_) => false,
-        }
+        self.has_cause(|cause| matches!(cause, Cause::Connection(ConnectionError::TlsMismatch(_))))
     }
 
     /// Returns true if no endpoint has served the call, and one belongs to a cluster whose
     /// successor this client has used.
     pub fn is_replaced(&self) -> bool {
-        matches!(self, ClientError::Unavailable { why, .. } if is_replaced(why))
+        self.has_cause(|cause| matches!(cause, Cause::ReplacedCluster(_)))
     }
 
     /// Returns true if no endpoint has served the call, and one belongs to an unrelated cluster.
     pub fn is_other_cluster(&self) -> bool {
-        matches!(self, ClientError::Unavailable { why, .. } if why.contains(OTHER_CLUSTER))
+        self.has_cause(|cause| matches!(cause, Cause::OtherCluster(_)))
     }
 
     /// Returns true if every endpoint refused the connection, or has a name that cannot be
     /// resolved.
     pub fn is_unreachable(&self) -> bool {
-        matches!(self, ClientError::Unavailable { why, .. } if are_unreachable(why))
+        matches!(self, ClientError::Unavailable { why, .. } if why.are_unreachable())
+    }
+
+    fn has_cause(&self, is_wanted: impl FnMut(&Cause) -> bool) -> bool {
+        let ClientError::Unavailable { why, .. } = self else { return false };
+        why.causes().any(is_wanted)
     }
 }
 
-fn summarize(errors: &str) -> &'static str {
-    if are_unreachable(errors) { "cannot reach any node" } else { "no node accepted the request" }
-}
-
-/// Whether the errors of all endpoints say that they cannot be reached.
-fn are_unreachable(errors: &str) -> bool {
-    errors.split("; ").all(is_unreachable)
+fn summarize(errors: &EndpointErrors) -> &'static str {
+    if errors.are_unreachable() { "cannot reach any node" } else { "no node accepted the request" }
 }
 
 /// The reason in the `ErrorInfo`, if portwarden itself sent it and not a proxy.
@@ -192,9 +194,9 @@ pub(super) enum AttemptError {
     Refused(Box<Refused>),
     /// The change was certainly not made. If the node requested a `pause`, the client waits that
     /// long.
-    NotDone { why: String, pause: Option<Duration> },
+    NotDone { why: Cause, pause: Option<Duration> },
     /// The change may or may not have been made.
-    Uncertain { why: String },
+    Uncertain { why: Cause },
 }
 
 /// Classifies a status that a node returned, or that tonic created for a failed connection.
@@ -203,8 +205,8 @@ pub(super) enum AttemptError {
 /// portwarden's own `ErrorInfo` excludes a change. A proxy may return `UNAVAILABLE` after it has
 /// forwarded the request, so an `UNAVAILABLE` without that detail is uncertain.
 pub(super) fn classify(status: Status) -> AttemptError {
-    let why = status.message().to_string();
-    if let Some(why) = describe_cause(&status) {
+    if let Some(error) = ConnectionError::of(&status) {
+        let why = Cause::Connection(error);
         return if is_connect_error(&status) {
             AttemptError::NotDone { why, pause: None }
         } else {
@@ -213,6 +215,7 @@ pub(super) fn classify(status: Status) -> AttemptError {
     }
 
     let details = status.get_error_details();
+    let why = Cause::from(status.message());
     match own_reason(&details) {
         Some(Reason::NotReady | Reason::NotExecuted | Reason::NotLeader) => {
             return AttemptError::NotDone { why, pause: None };
@@ -222,9 +225,11 @@ pub(super) fn classify(status: Status) -> AttemptError {
             return AttemptError::NotDone { why, pause };
         }
         Some(Reason::OutcomeUnknown) => {
-            // `ClientError::OutcomeUnknown` adds this prefix again.
-            let why = why.strip_prefix("outcome unknown: ").map_or(why.clone(), String::from);
-            return AttemptError::Uncertain { why };
+            let why = match details.error_info().and_then(|info| info.metadata.get("why")) {
+                Some(why) => why.as_str(),
+                None => old_errors::why_outcome_is_unknown(&status),
+            };
+            return AttemptError::Uncertain { why: why.into() };
         }
         // The cluster changed nothing, although the code is `UNAVAILABLE`.
         Some(Reason::PortsClosing) => {
@@ -239,10 +244,12 @@ pub(super) fn classify(status: Status) -> AttemptError {
         | Code::Cancelled
         | Code::DeadlineExceeded
         | Code::Unavailable
-        | Code::DataLoss => AttemptError::Uncertain { why: format!("{:?}: {why}", status.code()) },
+        | Code::DataLoss => {
+            AttemptError::Uncertain { why: format!("{:?}: {why}", status.code()).into() }
+        }
         // A node sends these codes only with a reason.
         Code::Aborted | Code::ResourceExhausted if own_reason(&details).is_none() => {
-            AttemptError::Uncertain { why: format!("{:?}: {why}", status.code()) }
+            AttemptError::Uncertain { why: format!("{:?}: {why}", status.code()).into() }
         }
         // The endpoint may be another listener of a node, or not a portwarden node at all.
         Code::Unimplemented => AttemptError::NotDone { why: NOT_SERVED.into(), pause: None },
@@ -289,13 +296,16 @@ mod tests {
 
     #[test]
     fn outcome_unknown_prefix_is_not_repeated() {
-        let details = ErrorDetails::with_error_info(Reason::OutcomeUnknown, DOMAIN, HashMap::new());
-        let text = "outcome unknown: it broke";
-        let AttemptError::Uncertain { why } =
-            classify(Status::with_error_details(Code::Unknown, text, details))
-        else {
-            panic!("the outcome is unknown")
-        };
-        assert_eq!(ClientError::OutcomeUnknown { why }.to_string(), text);
+        let why = HashMap::from([("why".to_string(), "it broke".to_string())]);
+        for (text, facts) in [("in doubt: it broke", why), ("outcome unknown: it broke", [].into())]
+        {
+            let details = ErrorDetails::with_error_info(Reason::OutcomeUnknown, DOMAIN, facts);
+            let AttemptError::Uncertain { why } =
+                classify(Status::with_error_details(Code::Unknown, text, details))
+            else {
+                panic!("the outcome is unknown")
+            };
+            assert_eq!(why.to_string(), "it broke");
+        }
     }
 }

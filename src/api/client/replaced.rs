@@ -20,9 +20,10 @@ use tonic::metadata::MetadataMap;
 use tonic_types::StatusExt as _;
 use uuid::Uuid;
 
+use super::endpoint_error::Cause;
+
 /// Maximum number of clusters that a client refuses. It keeps the newest ones.
 const REPLACED_MAX: usize = 32;
-const REFUSAL: &str = "the node belongs to the replaced cluster";
 
 #[derive(Debug, Default)]
 pub(super) struct ReplacedClusters {
@@ -93,17 +94,17 @@ impl ReplacedClusters {
 
     /// Describes the error of a replaced node, and how to use that node again. Returns `None` for
     /// all other errors.
-    pub fn describe_refusal(&self, status: &Status) -> Option<String> {
+    pub fn describe_refusal(&self, status: &Status) -> Option<Cause> {
         let info = status.get_details_error_info()?;
         let id: Uuid = info.metadata.get(REPLACED_FACT)?.parse().ok()?;
         let delete = match &self.dir {
             Some(dir) => format!("delete {} and ", dir.join(id.to_string()).display()),
             None => String::new(),
         };
-        Some(format!(
-            "{REFUSAL} {id} (to use it again, stop its successor, then {delete}restart this \
-             program)"
-        ))
+        Some(Cause::ReplacedCluster(format!(
+            "the node belongs to the replaced cluster {id} (to use it again, stop its successor, \
+             then {delete}restart this program)"
+        )))
     }
 }
 
@@ -117,11 +118,6 @@ pub(super) fn predecessors_in(response: &MetadataMap) -> Option<Vec<Uuid>> {
 /// refuse.
 pub fn replaced_clusters_dir(members_dir: &Path) -> PathBuf {
     members_dir.join("replaced")
-}
-
-/// Whether an error contains a text of [`ReplacedClusters::describe_refusal`].
-pub(super) fn is_replaced(error: &str) -> bool {
-    error.contains(REFUSAL)
 }
 
 fn read_ids(dir: &Path) -> io::Result<Vec<Uuid>> {

@@ -5,17 +5,14 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use itertools::Itertools as _;
-use portwarden_dialer::error::is_unreachable;
 use portwarden_proto::methods::Effect;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Client;
-use super::call::with_endpoint;
 use super::discovery::{HEDGE_DELAY, refresh_members};
+use super::endpoint_error::{Cause, EndpointError, EndpointErrors};
 use super::endpoints::{EndpointOrder, Endpoints, NamedChannel};
 use super::error::AttemptError;
-use super::replaced::is_replaced;
 use super::switch::switch_if_gone;
 
 /// Backoff after the first round over all endpoints. It doubles after each further round, up to
@@ -52,7 +49,7 @@ pub(super) struct EndpointRotation {
     /// Failed attempts in the current round.
     in_round: usize,
     /// The last error of each endpoint since the last response.
-    errors: BTreeMap<String, String>,
+    errors: BTreeMap<String, Cause>,
 }
 
 impl Client {
@@ -89,8 +86,10 @@ impl EndpointRotation {
 
     /// The last error of each endpoint, so that a refused connection does not hide the reason from
     /// a live node.
-    pub fn errors(&self) -> String {
-        self.errors.values().join("; ")
+    pub fn errors(&self) -> EndpointErrors {
+        let errors = self.errors.clone().into_iter();
+        let errors = errors.map(|(name, cause)| EndpointError { endpoint: Some(name), cause });
+        EndpointErrors(errors.collect())
     }
 
     /// Moves to an endpoint that responds to a probe, unless the current one has responded before.
@@ -141,8 +140,7 @@ impl EndpointRotation {
                     errors.remove(&endpoint.name).unwrap_or_else(|| "no response in time".into())
                 };
                 for endpoint in &untried[1..] {
-                    let why = why(endpoint);
-                    self.errors.insert(endpoint.name.clone(), with_endpoint(endpoint, why));
+                    self.errors.insert(endpoint.name.clone(), why(endpoint));
                 }
 
                 // The others have failed, too, so the next failure ends the round.
@@ -186,7 +184,7 @@ impl EndpointRotation {
         tokio::select! {
             biased;
             ended = attempt => ended,
-            why = self.wait_until_silent() => Err(AttemptError::Uncertain { why }),
+            why = self.wait_until_silent() => Err(AttemptError::Uncertain { why: why.into() }),
         }
     }
 
@@ -220,13 +218,12 @@ impl EndpointRotation {
 
     /// Records a failure of the current endpoint. Returns true if the caller should not try again:
     /// the client [fails fast](Client::failing_fast), and no endpoint can be reached.
-    pub fn failed(&mut self, why: &str) -> bool {
-        let error = with_endpoint(self.endpoint(), why.into());
-        self.errors.insert(self.endpoint().name.clone(), error);
+    pub fn failed(&mut self, why: &Cause) -> bool {
+        self.errors.insert(self.endpoint().name.clone(), why.clone());
         let is_unreachable = |endpoint: &Arc<NamedChannel>| {
             self.errors
                 .get(&endpoint.name)
-                .is_some_and(|why| is_unreachable(why) || is_replaced(why))
+                .is_some_and(|why| why.is_unreachable() || matches!(why, Cause::ReplacedCluster(_)))
         };
         self.client.fails_fast && self.endpoints.iter().all(is_unreachable)
     }

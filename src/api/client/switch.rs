@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use portwarden_dialer::error::{describe_cause, is_tls_mismatch, nobody_listens};
+use portwarden_dialer::error::{ConnectionError, nobody_listens};
 use portwarden_proto::v1::ListMembersRequest;
 use portwarden_proto::v1::cluster_client::ClusterClient;
 use tokio::time::{Instant, timeout_at};
@@ -135,7 +135,10 @@ pub(super) async fn probe(endpoint: &NamedChannel, deadline: Instant) -> Probed 
 /// A refused token or a revoked certificate does not count. A node checks the expected cluster
 /// first, so such a refusal comes from the client's own cluster.
 fn tls_mismatch(status: &Status) -> Option<String> {
-    describe_cause(status).filter(|why| is_tls_mismatch(why))
+    match ConnectionError::of(status)? {
+        ConnectionError::TlsMismatch(mismatch) => Some(mismatch.to_string()),
+        _ => None,
+    }
 }
 
 fn is_loopback(endpoint: &str) -> bool {

@@ -207,6 +207,14 @@ async fn overloaded_node_is_replaced_by_another() {
     assert_eq!(client.last_endpoint(), second);
 }
 
+#[tokio::test]
+async fn node_that_quotes_a_refused_connection_is_not_unreachable() {
+    let (proxy, address) = proxied().await;
+    let quote = CallError::NotReady("node 2 at 10.0.0.2:7602: connection refused".into());
+    proxy.failures.lock().unwrap().push_back(quote);
+    patient(&address).failing_fast().get("a", None).await.unwrap();
+}
+
 /// The client knows only one node at first, and uses the other one after the first has left.
 #[tokio::test]
 async fn added_members_are_found() {

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Streaming};
 use uuid::Uuid;
 
-use super::call::with_endpoint;
+use super::endpoint_error::EndpointErrors;
 use super::error::{AttemptError, classify};
 use super::rotation::EndpointRotation;
 use super::{Client, ClientError, Refused, Result};
@@ -145,14 +145,14 @@ impl Watch {
             let (why, pause) = match error {
                 AttemptError::NotDone { why, pause } => (why, pause),
                 AttemptError::Uncertain { why } => (why, None),
-                AttemptError::Refused(refused) => (self.handle_refusal(refused)?, None),
+                AttemptError::Refused(refused) => (self.handle_refusal(refused)?.into(), None),
             };
             self.check_compacted(deadline)?;
 
             let gives_up = self.rotation.failed(&why);
-            let why = with_endpoint(self.rotation.endpoint(), why);
+            let why = EndpointErrors::at(&self.rotation.endpoint().name, why);
             let overloaded = pause.is_some();
-            tracing::debug!(why, seen = self.seen, "the watch moves to the next endpoint");
+            tracing::debug!(%why, seen = self.seen, "the watch moves to the next endpoint");
 
             let pause = self.rotation.move_on(pause).max(self.client.jitter(RECONNECT_DELAY));
             let left = deadline.saturating_duration_since(Instant::now());
@@ -216,7 +216,7 @@ impl Watch {
         };
 
         let message = timeout(IDLE_TIMEOUT, stream.message()).await;
-        let ended = |why: String| AttemptError::Uncertain { why };
+        let ended = |why: String| AttemptError::Uncertain { why: why.into() };
         if self.replaced != self.client.endpoint_list().affinity.replaced.ids() {
             return Err(ended("the stream may come from a replaced cluster".into()));
         }

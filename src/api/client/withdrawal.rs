@@ -63,7 +63,7 @@ impl Client {
             Ok(_) | Err(ClientError::Refused(_)) => self.forget_withdrawal(subject, id),
             // A caller that waits for the withdrawal has not sent its own request yet.
             Err(ClientError::OutcomeUnknown { why }) => {
-                return Err(ClientError::Unavailable { why, overloaded: false });
+                return Err(ClientError::Unavailable { why: why.into(), overloaded: false });
             }
             Err(error) => return Err(error),
         }

@@ -91,7 +91,7 @@ impl Api {
             if let Some(caller) = caller.principal()
                 && let Some(why) = parsed.denial(caller)
             {
-                return Err(Status::permission_denied(format!("{}: {why}", caller.name)));
+                return Err(errors::denied(&caller.name, format!("{}: {why}", caller.name)));
             }
 
             let route = parsed.route();
@@ -225,7 +225,7 @@ fn authorize(caller: &Caller, method: MethodInfo) -> Result<(), Status> {
             let why = format!(
                 "{name} has the role {role}, which does not allow this call: {path} needs {needed}"
             );
-            Err(Status::permission_denied(why))
+            Err(errors::denied(name, why))
         }
         _ => Ok(()),
     }

@@ -8,13 +8,14 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_identity::is_user_name;
 use portwarden_proto::v1::name_taken::Difference as ApiDifference;
 use portwarden_proto::{CLUSTER_FACT, DOMAIN, Precondition, REPLACED_FACT, Reason};
 use portwarden_server::membership::NotChanged;
 use portwarden_server::{CallError, Node, RETRY_AFTER};
 use portwarden_table::{
-    Allocation, Difference, InstanceName, Invalid, Lack, PortUnavailable, Refusal, ReleaseReason,
-    Request, Revision, Shortage, Tombstone, WorkerName,
+    Allocation, Denial, Difference, InstanceName, Invalid, Lack, PortUnavailable, Refusal,
+    ReleaseReason, Request, Revision, Shortage, Tombstone, WorkerName,
 };
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -66,6 +67,16 @@ pub fn invalid(error: Invalid) -> Status {
 fn not_found(kind: &str, name: &str, text: &str) -> Status {
     let details = ErrorDetails::with_resource_info(kind, name, "", text);
     Status::with_error_details(Code::NotFound, text, details)
+}
+
+/// `PERMISSION_DENIED` for the caller with this name. A Unix user gets the reason `USER_DENIED`,
+/// because it has no token or certificate that it could replace.
+pub fn denied(caller: &str, text: String) -> Status {
+    if is_user_name(caller) {
+        reasoned(Code::PermissionDenied, text, Reason::UserDenied)
+    } else {
+        Status::permission_denied(text)
+    }
 }
 
 /// Converts a refusal by the table into a status. Its message is the text of the refusal.
@@ -202,7 +213,13 @@ pub fn refusal(refusal: Refusal) -> Status {
             with_facts(Code::AlreadyExists, text, Reason::NameTaken, facts)
         }
         Refusal::Overloaded => overloaded(RETRY_AFTER),
-        Refusal::Denied { .. } => Status::permission_denied(text),
+        Refusal::Denied { caller, why } => match why {
+            Denial::Access(_) => denied(caller, text),
+            Denial::Priority { .. } => {
+                reasoned(Code::PermissionDenied, text, Reason::PriorityTooHigh)
+            }
+            Denial::Time { .. } => reasoned(Code::PermissionDenied, text, Reason::TimeTooLong),
+        },
         Refusal::AccessTokenTaken { name } => already_exists("token", name),
         Refusal::MachineTaken(name) => already_exists("machine", name.as_str()),
         Refusal::Bootstrapped => precondition(Precondition::Bootstrapped, "cluster"),
@@ -519,11 +536,12 @@ pub(super) fn unknown_cluster() -> Status {
 
 /// `UNKNOWN` with reason `OUTCOME_UNKNOWN`.
 pub fn outcome_unknown(why: &str) -> Status {
-    let text = format!(
-        "outcome unknown: {why}; the change may or may not have been made. Retry the call with the \
-         same uid or token to find out. If it has neither, check the present state first"
+    let why = format!(
+        "{why}; the change may or may not have been made. Retry the call with the same uid or \
+         token to find out. If it has neither, check the present state first"
     );
-    reasoned(Code::Unknown, text, Reason::OutcomeUnknown)
+    let text = format!("outcome unknown: {why}");
+    with_facts(Code::Unknown, text, Reason::OutcomeUnknown, metadata([("why", why)]))
 }
 
 /// Counts refusals because of overload: of calls, commands, reads, backups and watches.

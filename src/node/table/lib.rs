@@ -105,7 +105,7 @@ pub use command::arguments::{
 };
 pub use command::outcome::{Applied, Event, Events, Granted, Outcome};
 pub use command::properties::{Growth, Lane, Properties, Target};
-pub use command::refusal::Refusal;
+pub use command::refusal::{Denial, Refusal};
 pub use command::shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
 pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 pub use placement::explain::{Explanation, explain};

@@ -300,14 +300,14 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
             "an admin creates access tokens with `portwarden token create`, and the owner of the \
              CA creates certificates with `portwarden certs client`"
         }
-        (Code::PermissionDenied, _) if refused.status.message().contains("can use priorities") => {
+        (_, Some(Reason::PriorityTooHigh)) => {
             "an operator raises the limit with `portwarden quota set OWNER --max-priority N`"
         }
-        (Code::PermissionDenied, _) if refused.status.message().contains("can hold GPUs for") => {
+        (_, Some(Reason::TimeTooLong)) => {
             "use a shorter --time; an operator raises the limit with `portwarden quota set OWNER \
              --max-time TIME`"
         }
-        (Code::PermissionDenied, _) if refused.status.message().starts_with("unix:") => {
+        (_, Some(Reason::UserDenied)) => {
             "users can change only their own allocations (`portwarden list --mine`); for anything \
              else, use sudo or the account of `portwarden up`, on a machine that has not joined as \
              a worker"
@@ -351,7 +351,7 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
             "request less, or use another worker; `portwarden worker list` shows the ports and \
              GPUs of each"
         }
-        (_, Some(Reason::Capacity)) if has_fact("holders") => {
+        (_, Some(Reason::Capacity)) if !refused.holders().is_empty() => {
             "--wait waits for the holders in the queue; or request less, release allocations or \
              add workers"
         }

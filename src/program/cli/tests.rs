@@ -732,6 +732,16 @@ fn error_texts_have_a_sentence_and_a_hint() {
         assert!(text.contains("what happened") && text.contains(advice), "{text}");
     }
 
+    for (reason, advice) in [
+        (Reason::PriorityTooHigh, "--max-priority"),
+        (Reason::TimeTooLong, "--max-time"),
+        (Reason::UserDenied, "list --mine"),
+    ] {
+        let details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::new());
+        let (_, text) = describe(&refused(Code::PermissionDenied, details));
+        assert!(text.contains(advice), "{text}");
+    }
+
     for (overloaded, advice) in [(true, "try again later"), (false, "have a quorum")] {
         let error = ClientError::Unavailable { why: "w".into(), overloaded };
         let (_, text) = describe(&error.into());

@@ -431,20 +431,16 @@ impl Acquirer {
                 true
             }
             Some(Reason::NameTaken) => return self.take_over_name(refused).await,
-            Some(Reason::Capacity) => {
-                let holders =
-                    why.details.error_info().and_then(|info| info.metadata.get("holders"));
-                self.any_holder_may_end(holders.map_or("", String::as_str)).await
-            }
+            Some(Reason::Capacity) => self.any_holder_may_end(&why.holders()).await,
             _ => why.is_for(Precondition::WorkerNotReady) && self.waits_for_agent().await,
         };
         if may_pass { AfterRefusal::Wait(refused) } else { AfterRefusal::GiveUp(refused) }
     }
 
     /// Whether one of these allocations may end soon: it lingers, or it belongs to a `run` whose
-    /// processes have all ended. `holders` has their names, separated by commas.
-    async fn any_holder_may_end(&self, holders: &str) -> bool {
-        for name in holders.split(',').filter(|name| !name.is_empty()) {
+    /// processes have all ended.
+    async fn any_holder_may_end(&self, holders: &[&str]) -> bool {
+        for name in holders {
             let held = match self.client.get(name, None).await {
                 Ok(answer) => answer.allocation.unwrap_or_default(),
                 // The allocation has just ended.

@@ -184,16 +184,13 @@ impl Monitor {
                 if !now.is_restored_since(Revision(self.held.token)) {
                     return Err(RunError::Gone(missing));
                 }
-                ""
+                Vec::new()
             }
-            (_, Some(Reason::NameTaken)) => self.held.name.as_str(),
-            (ClientError::Refused(why), Some(Reason::Capacity)) => {
-                let facts = why.details.error_info().map(|info| &info.metadata);
-                facts.and_then(|facts| facts.get("holders")).map_or("", String::as_str)
-            }
-            _ => "",
+            (_, Some(Reason::NameTaken)) => vec![self.held.name.as_str()],
+            (ClientError::Refused(why), Some(Reason::Capacity)) => why.holders(),
+            _ => Vec::new(),
         };
-        for name in holders.split(',').filter(|name| !name.is_empty()) {
+        for name in holders {
             if self.must_yield_to(name).await {
                 return Err(RunError::Gone(format!("{error}, and {name} is running")));
             }

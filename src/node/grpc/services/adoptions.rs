@@ -171,7 +171,7 @@ impl Adoption {
         };
         if let Some(why) = self.objection(&finding) {
             let (caller, name) = (&self.caller.name, &self.claim.name);
-            return Err(Status::permission_denied(format!("{caller} cannot adopt {name}: {why}")));
+            return Err(errors::denied(caller, format!("{caller} cannot adopt {name}: {why}")));
         }
 
         let unused = without_used(ordinary, &finding);

@@ -308,12 +308,14 @@ impl Listing for List {
 #[cfg(test)]
 mod tests {
     use portwarden_identity::{Principal, Role, Scope};
+    use portwarden_proto::Reason;
     use portwarden_server::LocalCalls as _;
     use portwarden_table::{Actor, WorkerPhase};
     use tonic::Code;
     use tonic_types::StatusExt as _;
 
     use super::*;
+    use crate::errors::has_reason;
     use crate::testing::{TestNode, claim, count, request, spec};
 
     /// Calls a method as this Unix user. Root is an admin.
@@ -440,10 +442,34 @@ mod tests {
         };
         let denied = call(&node, "bob", methods::UPDATE, update.clone()).await.unwrap_err();
         assert_eq!(denied.code(), Code::PermissionDenied);
+        assert!(has_reason(&denied, Reason::UserDenied));
         let updated = call(&node, "alice", methods::UPDATE, update).await.unwrap().waiting.unwrap();
         assert_eq!((updated.time_ms, updated.priority), (60_000, -1));
         let retried = call(&node, "alice", methods::ALLOCATE, first).await.unwrap();
         assert_eq!(retried.waiting, Some(updated));
+    }
+
+    #[tokio::test]
+    async fn denials_by_a_quota_have_reasons_of_their_own() {
+        let node = TestNode::start().await;
+        let quota = Some(v1::Quota { max_time_ms: Some(60_000), ..Default::default() });
+        let set = v1::SetQuotaRequest { owner: "unix:alice".into(), quota };
+        call(&node, "root", methods::QUOTA_SET, set).await.unwrap();
+
+        let gpus = Some(v1::GpuRequest {
+            count: 1,
+            share: Some(v1::gpu_request::Share::Exclusive(true)),
+            ..Default::default()
+        });
+        let claims = vec![v1::Claim { gpus, ..claim("b") }];
+        let request = v1::AllocateRequest { claims, ..Default::default() };
+        for (reason, request) in [
+            (Reason::PriorityTooHigh, v1::AllocateRequest { priority: 1, ..request.clone() }),
+            (Reason::TimeTooLong, v1::AllocateRequest { time_ms: 61_000, ..request }),
+        ] {
+            let denied = call(&node, "alice", methods::ALLOCATE, request).await.unwrap_err();
+            assert!(has_reason(&denied, reason), "{denied:?}");
+        }
     }
 
     #[tokio::test]

@@ -10,7 +10,9 @@ use crate::values::allocation::{Allocation, Tombstone};
 use crate::values::difference::Difference;
 use crate::values::formatting::number_of;
 use crate::values::invalid::Invalid;
-use crate::values::names::{InstanceName, Leader, LeaseId, Port, Revision, Token, Uid, WorkerName};
+use crate::values::names::{
+    InstanceName, Leader, LeaseId, Millis, Port, Revision, Token, Uid, WorkerName,
+};
 use crate::values::owner::Owner;
 use crate::values::quota::Excess;
 use crate::values::request::Request;
@@ -122,9 +124,8 @@ pub enum Refusal {
     /// A transient error: see [`EntryBudget`](crate::EntryBudget).
     #[error("earlier requests have used up the work of this log entry; try again")]
     Overloaded,
-    /// The caller may not change this object.
-    #[error("{caller} {what}")]
-    Denied { caller: Arc<str>, what: String },
+    #[error("{caller} {why}")]
+    Denied { caller: Arc<str>, why: Denial },
     #[error("there is another access token with the name or the secret of {name}")]
     AccessTokenTaken { name: Arc<str> },
     #[error(
@@ -143,7 +144,25 @@ pub enum Refusal {
     NeedsFeatureLevel { needed: u32, held: u32 },
 }
 
+/// The rule that denies a command to its caller. The text continues a sentence that begins with the
+/// name of the caller.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Denial {
+    /// The caller may not change this object.
+    #[error("{0}")]
+    Access(String),
+    #[error("can use priorities up to {most}, and not {requested}")]
+    Priority { most: i32, requested: i32 },
+    #[error("can hold GPUs for up to {most}, and not {requested}")]
+    Time { most: Millis, requested: Millis },
+}
+
 impl Refusal {
+    /// Refuses a caller that may not change an object. `what` follows its name in the message.
+    pub(crate) fn no_access(caller: Arc<str>, what: impl Into<String>) -> Refusal {
+        Refusal::Denied { caller, why: Denial::Access(what.into()) }
+    }
+
     /// Whether the claims lack only resources or their turn, so that they may wait.
     pub(crate) fn allows_waiting(&self) -> bool {
         use Refusal::{

@@ -66,7 +66,7 @@ struct Access<'a> {
 
 impl Access<'_> {
     fn denied(&self, what: String) -> Refusal {
-        Refusal::Denied { caller: self.caller.name.clone(), what }
+        Refusal::no_access(self.caller.name.clone(), what)
     }
 
     fn claim(&self, claim: &Claim) -> Result<(), Refusal> {

@@ -31,7 +31,7 @@ impl Change<'_> {
             return Ok(spec);
         }
 
-        let denied = |what| Err(Refusal::Denied { caller: self.by().unwrap_or_default(), what });
+        let denied = |what| Err(Refusal::no_access(self.by().unwrap_or_default(), what));
         let is_reserved = |key: &LabelKey| self.state.operator_labels.contains(key);
         if let Some(key) = self.changed_labels(name, &spec).find(|key| is_reserved(key)) {
             return denied(format!(

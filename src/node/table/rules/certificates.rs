@@ -50,8 +50,7 @@ impl Change<'_> {
 
     fn check_new_record(&self, record: &CertificateRecord) -> Result<(), Refusal> {
         let held = &self.state.certificates;
-        let denied =
-            |what: &str| Err(Refusal::Denied { caller: record.name.clone(), what: what.into() });
+        let denied = |what: &str| Err(Refusal::no_access(record.name.clone(), what));
         if !held.has_records() {
             return match record.join_token {
                 None => Ok(()),

@@ -30,10 +30,9 @@ impl Change<'_> {
         check_not_released(&held)?;
         match self.caller.filter(|caller| caller.is_limited_to_own()) {
             Some(user) if held.overdue && held.preemption_grace().is_some() => {
-                Err(Refusal::Denied {
-                    caller: user.name.clone(),
-                    what: format!("can only release {name}, because the grace of its stop is over"),
-                })
+                let what =
+                    format!("can only release {name}, because the grace of its stop is over");
+                Err(Refusal::no_access(user.name.clone(), what))
             }
             _ => Ok(held),
         }

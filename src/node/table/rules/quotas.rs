@@ -2,7 +2,7 @@
 
 use super::change::{Change, check_room};
 use crate::command::outcome::{Event, Outcome};
-use crate::command::refusal::Refusal;
+use crate::command::refusal::{Denial, Refusal};
 use crate::limits::{QUOTAS_MAX, TEAM_MEMBERS_MAX};
 use crate::state::quotas::Quotas;
 use crate::values::names::Millis;
@@ -42,7 +42,7 @@ impl Change<'_> {
         match time.and_then(|time| Some((time, self.state.quota_for(owner, by).max_time?))) {
             Some((time, most)) if time > most => Err(Refusal::Denied {
                 caller: owner.as_str().into(),
-                what: format!("can hold GPUs for up to {most}, and not {time}"),
+                why: Denial::Time { most, requested: time },
             }),
             _ => Ok(()),
         }
@@ -67,7 +67,7 @@ impl Change<'_> {
         match self.state.quota_of(owner).max_priority.or(is_ordinary.then_some(0)) {
             Some(most) if priority > most => Err(Refusal::Denied {
                 caller: owner.as_str().into(),
-                what: format!("can use priorities up to {most}, and not {priority}"),
+                why: Denial::Priority { most, requested: priority },
             }),
             _ => Ok(()),
         }

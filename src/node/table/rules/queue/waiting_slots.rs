@@ -69,7 +69,7 @@ impl Change<'_> {
         {
             let rival = request.owner.qualify(request.name());
             let what = format!("cannot use slot {slot}, because {rival} waits for it");
-            return Err(Refusal::Denied { caller: caller.name.clone(), what });
+            return Err(Refusal::no_access(caller.name.clone(), what));
         }
         Ok(())
     }
