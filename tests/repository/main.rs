@@ -5,5 +5,6 @@ mod api_docs;
 mod builds;
 mod docs;
 mod imports;
+mod sentences;
 mod sources;
 mod tidy;
