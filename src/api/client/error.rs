@@ -66,6 +66,13 @@ impl Refused {
         names.map_or_else(Vec::new, |names| names.split_terminator(',').collect())
     }
 
+    /// If a specific GPU lacks the memory for a share, returns its index, and the bytes that all of
+    /// its shares can have together.
+    pub fn full_gpu(&self) -> Option<(u32, u64)> {
+        let facts = &self.details.error_info()?.metadata;
+        Some((facts.get("gpu")?.parse().ok()?, facts.get("memory_bytes")?.parse().ok()?))
+    }
+
     /// If the request was refused because its uids have expired, returns the current revision. A
     /// new uid must be chosen at this revision.
     pub fn uid_expired_at(&self) -> Option<u64> {

@@ -13,14 +13,19 @@
 //! | granted | the program continues |
 //! | refused, because the uid has ended | the program must stop, except after a restore: any caller may have used the uid since |
 //! | refused, because another allocation fills the slot | `run` adopts without the slot |
-//! | refused, because another allocation has the name, a port or a GPU | the program must stop if that one is older, has the same owner, and is alive on this host; otherwise `run` retries |
+//! | refused, because another allocation has the name, a port or a GPU | the program must stop if its rivals alone exclude it; otherwise `run` retries |
 //! | refused for another reason, or without a response | `run` retries |
+//!
+//! A *rival* is an older allocation of the same owner that is alive on this host. For example, a
+//! GPU has 80 GiB, and the program 40 GiB of it. The restored table lists a living neighbor and the
+//! program's dead predecessor, with 40 GiB each. Only the neighbor is a rival, and it leaves enough
+//! memory. So the program continues, and is adopted once the predecessor has been reclaimed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use itertools::Itertools as _;
-use portwarden_client::{Client, ClientError, Watch};
+use itertools::{Itertools as _, iproduct};
+use portwarden_client::{Client, ClientError, Refused, Watch};
 use portwarden_probes::gpus::NoGpus;
 use portwarden_probes::{Host as _, Linux, SampleRequest, boot_id, own_runner, start_ticks};
 use portwarden_proto::v1::liveness::Handle;
@@ -177,8 +182,7 @@ impl Monitor {
             Err(error) => error,
         };
 
-        // The refusal may name the allocations that now hold the name, a port or a GPU.
-        let holders = match (&error, error.reason()) {
+        let rivals = match (&error, error.reason()) {
             (ClientError::Refused(why), Some(Reason::UidExpired)) => {
                 let now = Revision(why.uid_expired_at().unwrap_or(0));
                 if !now.is_restored_since(Revision(self.held.token)) {
@@ -186,14 +190,14 @@ impl Monitor {
                 }
                 Vec::new()
             }
-            (_, Some(Reason::NameTaken)) => vec![self.held.name.as_str()],
-            (ClientError::Refused(why), Some(Reason::Capacity)) => why.holders(),
+            (_, Some(Reason::NameTaken)) => Vec::from_iter(self.find_rival(&self.held.name).await),
+            (ClientError::Refused(why), Some(Reason::Capacity)) => self.excluding_rivals(why).await,
             _ => Vec::new(),
         };
-        for name in holders {
-            if self.must_yield_to(name).await {
-                return Err(RunError::Gone(format!("{error}, and {name} is running")));
-            }
+        if !rivals.is_empty() {
+            let names = rivals.iter().map(|rival| &rival.name).join(" and ");
+            let verb = if rivals.len() == 1 { "is" } else { "are" };
+            return Err(RunError::Gone(format!("{error}, and {names} {verb} running")));
         }
 
         self.adoption_failure.warn(&format!(
@@ -228,30 +232,54 @@ impl Monitor {
         self.held.liveness.clone().filter(is_contained).map_or_else(own_handle, Ok)
     }
 
-    /// Whether the program must give way to the allocation `name`, which has its name, a port or a
-    /// GPU. It must only if that allocation is older, has the same owner, and certainly runs on
-    /// this host. So another caller cannot end the program by taking its resources after a restore.
+    /// Returns the rivals among the holders that a refusal names, unless the program fits beside
+    /// all of them.
+    async fn excluding_rivals(&self, refused: &Refused) -> Vec<v1::Allocation> {
+        let mut rivals = Vec::new();
+        for name in refused.holders() {
+            rivals.extend(self.find_rival(name).await);
+        }
+
+        let has_conflict = rivals.iter().any(|rival| cannot_coexist(&self.held, rival));
+        let lacks_memory = refused.full_gpu().is_some_and(|(index, capacity_bytes)| {
+            let gpus = rivals.iter().chain([&self.held]).flat_map(|holder| &holder.gpus);
+            let shares = gpus.filter(|gpu| gpu.index == index).map(|gpu| gpu.memory_bytes);
+            shares.sum::<u64>() > capacity_bytes
+        });
+        if has_conflict || lacks_memory { rivals } else { Vec::new() }
+    }
+
+    /// Returns the allocation `name` if it is older, has the same owner, and certainly runs on this
+    /// host. So another caller cannot end the program by taking its resources after a restore.
     ///
     /// A cgroup handle does not prove that the other instance runs, because this program may be in
     /// the same cgroup.
-    async fn must_yield_to(&self, name: &str) -> bool {
-        let found = self.client.get(name, None).await.ok().and_then(|answer| answer.allocation);
-        let precedes = |found: &v1::Allocation| {
-            !self.is_own(found)
-                && found.granted_by == self.held.granted_by
-                && found.granted_at_ms <= self.held.granted_at_ms
-        };
-        let liveness = found.filter(precedes).and_then(|found| found.liveness);
-        let liveness = liveness.filter(|its| boot_id().is_ok_and(|boot| boot == its.boot_id));
-        let Some(handle @ (Handle::Process(_) | Handle::Container(_))) =
-            liveness.and_then(|liveness| liveness.handle)
-        else {
-            return false;
+    async fn find_rival(&self, name: &str) -> Option<v1::Allocation> {
+        let found = self.client.get(name, None).await.ok()?.allocation?;
+        let precedes = !self.is_own(&found)
+            && found.granted_by == self.held.granted_by
+            && found.granted_at_ms <= self.held.granted_at_ms;
+        if !precedes {
+            return None;
+        }
+
+        let liveness = found.liveness.clone();
+        let liveness = liveness.filter(|its| boot_id().is_ok_and(|boot| boot == its.boot_id))?;
+        let handle @ (Handle::Process(_) | Handle::Container(_)) = liveness.handle? else {
+            return None;
         };
         let wanted = SampleRequest { ports: Vec::new(), handles: vec![handle] };
         let seen = spawn_blocking(move || Linux::new(Box::new(NoGpus)).look(&wanted)).await;
-        matches!(seen, Ok(Ok(seen)) if seen.alive == [Some(true)])
+        matches!(seen, Ok(Ok(seen)) if seen.alive == [Some(true)]).then_some(found)
     }
+}
+
+/// Whether two allocations on one worker have the same port, or the same GPU of which one has all.
+fn cannot_coexist(one: &v1::Allocation, other: &v1::Allocation) -> bool {
+    let mut ports = iproduct!(&one.ports, &other.ports);
+    let mut gpus = iproduct!(&one.gpus, &other.gpus);
+    ports.any(|(a, b)| a.number == b.number)
+        || gpus.any(|(a, b)| a.index == b.index && (a.exclusive || b.exclusive))
 }
 
 /// Returns why a program that was started with `held` must stop, now that its allocation is
@@ -356,7 +384,7 @@ fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_grpc::testing::{TestNode, claim};
+    use portwarden_grpc::testing::{TestNode, claim, spec};
 
     use super::*;
     use crate::testing::{allocate_on_lease, start_node};
@@ -442,6 +470,46 @@ mod tests {
             monitor.held = held;
             assert_eq!(monitor.look_up().await.unwrap(), None);
         }
+    }
+
+    /// Adopts a share of GPU 0, without ports.
+    async fn adopt_share(
+        client: &Client,
+        name: &str,
+        gib: u64,
+        handle: v1::Liveness,
+    ) -> v1::Allocation {
+        let gpus =
+            Some(v1::GpuRequest { memory_by_index: [(0, gib << 30)].into(), ..Default::default() });
+        let claim = v1::Claim { ports: Vec::new(), gpus, adopt: Some(handle), ..claim(name) };
+        client.allocate([claim]).await.unwrap().allocations.remove(0)
+    }
+
+    #[tokio::test]
+    async fn program_stops_for_a_neighbor_on_its_gpu_only_if_both_do_not_fit() {
+        let (_, client) = start_node().await;
+        let gpus = vec![v1::GpuSpec { memory_bytes: 80 << 30, ..Default::default() }];
+        client.worker_register("w", v1::WorkerSpec { gpus, ..spec() }).await.unwrap();
+        let alive = own_handle().unwrap();
+        let ended = Handle::Process(v1::Process { pid: u32::MAX >> 1, start_ticks: 1 });
+        let ended = v1::Liveness { handle: Some(ended), ..alive.clone() };
+        adopt_share(&client, "neighbor", 40, alive).await;
+        let predecessor = adopt_share(&client, "predecessor", 40, ended).await;
+
+        let monitor_of = |gib: u64, exclusive| {
+            let gpu = v1::Gpu { memory_bytes: gib << 30, exclusive, ..predecessor.gpus[0].clone() };
+            let (name, uid) = ("late".into(), "late".into());
+            let held = v1::Allocation { name, uid, gpus: vec![gpu], ..predecessor.clone() };
+            Monitor::new(client.clone(), held, Arc::default(), Deadlines::default())
+        };
+        for (gib, exclusive, must_stop) in [(40, false, false), (41, false, true), (80, true, true)]
+        {
+            assert_eq!(monitor_of(gib, exclusive).look_up().await.is_err(), must_stop, "{gib} GiB");
+        }
+
+        client.force_release("predecessor", "").await.unwrap();
+        monitor_of(40, false).look_up().await.unwrap();
+        client.get("late", None).await.expect("the program is adopted");
     }
 
     #[tokio::test]
