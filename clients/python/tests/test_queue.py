@@ -16,6 +16,10 @@ from portwarden_client import (
     NameTaken,
     Ports,
     RequestEnded,
+    StaleToken,
+    Unavailable,
+    _core,
+    _leases,
     _queue,
 )
 
@@ -87,3 +91,70 @@ def test_cancelled_task_releases_a_grant_that_it_has_not_received(node: Fake, me
     asyncio.run(main())
     assert not node.held
     assert not node.leases
+
+
+def suspend_after(node: Fake, monkeypatch: pytest.MonkeyPatch, method: str) -> list[str]:
+    """Suspends the client for 40 s before it reads its first response to this method.
+
+    Its lease and its grant end meanwhile. The returned list receives the uid of that grant.
+    """
+    lost: list[str] = []
+    handle, clock = node.handle, _leases.clock
+
+    def handle_and_suspend(called: str, request: Json) -> Answer:
+        answer = handle(called, request)
+        if called == method and not lost:
+            lost.append(node.held.pop("job")["uid"])
+            node.leases.clear()
+        return answer
+
+    monkeypatch.setattr(node, "handle", handle_and_suspend)
+    for module in (_core, _leases, _queue):
+        monkeypatch.setattr(module, "clock", lambda: clock() + 40 * len(lost))
+    return lost
+
+
+@pytest.mark.parametrize("method", ["Allocator/Allocate", "Queue/Await"])
+def test_hold_queues_again_if_its_grant_has_ended_during_a_suspension(
+    node: Fake, pw: Client, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    if method == "Queue/Await":
+        node.answers["Allocator/Allocate"].extend([LOST_RESPONSE, QUEUED])
+    lost = suspend_after(node, monkeypatch, method)
+    with pw.hold(JOB, wait=math.inf) as held:
+        assert lost
+        assert held.allocation.uid == node.held["job"]["uid"]
+        assert not held.lost.is_set()
+
+
+def test_allocate_queues_again_if_its_grant_has_ended_during_a_suspension(
+    node: Fake, pw: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.answers["Allocator/Allocate"].extend([LOST_RESPONSE, QUEUED])
+    lost = suspend_after(node, monkeypatch, "Queue/Await")
+    assert pw.allocate(JOB, wait=math.inf).uid != lost[0]
+
+
+@pytest.mark.parametrize(("uid", "wait"), [("", 0), ("start-1", math.inf)])
+def test_hold_that_cannot_queue_again_fails_after_a_suspension(
+    node: Fake, pw: Client, monkeypatch: pytest.MonkeyPatch, uid: str, wait: float
+) -> None:
+    suspend_after(node, monkeypatch, "Allocator/Allocate")
+    with pytest.raises(StaleToken), pw.hold(replace(JOB, uid=uid), wait=wait):
+        pass
+
+
+def test_hold_fails_if_its_lease_may_have_ended(
+    node: Fake, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    suspend_after(node, monkeypatch, "Allocator/Allocate")
+    node.answers["Leases/KeepAlive"].extend([reason("unavailable", "NOT_READY")] * 1000)
+    with Client(node.url, timeout=1) as pw, pytest.raises(Unavailable), pw.hold(JOB):
+        pass
+
+
+def test_retry_does_not_return_a_grant_that_has_expired(node: Fake, pw: Client) -> None:
+    expired = {"allocations": [{"name": "job", "phase": "LINGERING"}], "repeatedRequest": True}
+    node.answers["Allocator/Allocate"].append((200, expired))
+    with pytest.raises(RequestEnded):
+        pw.allocate(JOB, wait=math.inf)

@@ -3,8 +3,14 @@
 use std::time::Duration;
 
 use portwarden_proto::{Precondition, ms, v1};
+use tokio::time::timeout;
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt as _};
 
-use super::{Client, ClientError, Holding, Keeper, Readiness, Result, StartAttempt, StartError};
+use super::{
+    Client, ClientError, Holding, Keeper, LeaseStatus, Readiness, Refused, Result, StartAttempt,
+    StartError,
+};
 
 /// The longest time that the cluster accepts. The lease protects the allocation, so its instance
 /// can take long to start.
@@ -42,7 +48,8 @@ impl Client {
     /// # Errors
     ///
     /// The errors of [`Client::lease_grant`] and [`Client::allocate`]. A claim that has a lease is
-    /// refused.
+    /// refused. The error is `NOT_FOUND` if the new lease has already ended when the grant arrives,
+    /// for example because this process was suspended.
     pub async fn hold(&self, claim: impl Into<v1::Claim>, ttl: Duration) -> Result<Held> {
         let mut claim = claim.into();
         if claim.lease != 0 {
@@ -50,14 +57,14 @@ impl Client {
             return Err(ClientError::invalid(why));
         }
 
-        let lease = Keeper::start(self.clone()).grant(ttl).await?;
+        let keeper = Keeper::start(self.clone());
+        let mut lease = keeper.grant(ttl).await?;
         claim.lease = lease.id();
         if claim.confirm_within_ms == 0 {
             claim.confirm_within_ms = ms(CONFIRM_TIMEOUT);
         }
-        match self.allocate([claim]).await {
-            Ok(mut granted) => {
-                let allocation = granted.allocations.remove(0);
+        match self.allocate_on_lease(claim, &keeper, &mut lease).await {
+            Ok(allocation) => {
                 Ok(Held { client: self.clone(), allocation, lease, is_released: false })
             }
             Err(error) => {
@@ -69,6 +76,39 @@ impl Client {
             }
         }
     }
+
+    /// Allocates a claim, and returns the allocation only while its lease certainly exists.
+    async fn allocate_on_lease(
+        &self,
+        claim: v1::Claim,
+        keeper: &Keeper,
+        lease: &mut Holding,
+    ) -> Result<v1::Allocation> {
+        let allocation = self.allocate([claim.clone()]).await?.allocations.remove(0);
+        let error = match timeout(self.timeout, keeper.wait_until_renewed(lease)).await {
+            Ok(true) => return Ok(allocation),
+            Ok(false) => lease_ended(&allocation),
+            Err(_) => {
+                let why = format!("the lease of {} was not renewed in time", allocation.name);
+                ClientError::Unavailable { why: why.into(), overloaded: false }
+            }
+        };
+
+        // On a worker with an agent, the allocation would linger, and refuse a retry of the caller.
+        if claim.adopt.is_none() {
+            self.withdraw(&[v1::Claim { name: allocation.name, uid: allocation.uid, ..claim }]);
+        }
+        Err(error)
+    }
+}
+
+/// The error for an allocation that must not be used, as a node would report its lease.
+fn lease_ended(allocation: &v1::Allocation) -> ClientError {
+    let v1::Allocation { name, lease, .. } = allocation;
+    let why = format!("lease {lease} of {name} has ended before its start; allocate again");
+    let details = ErrorDetails::with_resource_info("lease", lease.to_string(), "", &why);
+    let status = Status::with_error_details(Code::NotFound, why, details.clone());
+    ClientError::Refused(Box::new(Refused { status, details }))
 }
 
 impl Held {
@@ -81,12 +121,16 @@ impl Held {
     ///
     /// # Errors
     ///
-    /// The errors of [`Client::start_on`].
+    /// The errors of [`Client::start_on`], or `NOT_FOUND` if the lease has ended.
     pub async fn start<T, E>(
         &mut self,
         retries: u32,
         start: impl AsyncFnMut(&v1::Allocation) -> Result<StartAttempt<T>, E>,
     ) -> Result<T, StartError<E>> {
+        if self.lease.status() == LeaseStatus::Gone {
+            return Err(StartError::Call(lease_ended(&self.allocation)));
+        }
+
         let (allocation, instance) =
             self.client.start_on(self.allocation.clone(), retries, start).await?;
         self.allocation = allocation;
@@ -158,5 +202,47 @@ impl Drop for Held {
             let (client, allocation) = (self.client.clone(), self.allocation.clone());
             runtime.spawn(async move { client.release_may_run(&allocation).await });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use portwarden_grpc::testing::claim;
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::test_proxy::Proxy;
+
+    const TTL: Duration = Duration::from_secs(1);
+
+    #[tokio::test]
+    async fn grant_that_arrives_after_the_end_of_its_lease_is_not_returned() {
+        let proxy = Proxy::start().await;
+        let client = Proxy::patient_client(proxy.listen(pending()).await);
+        let gate = proxy.grants.lock().await;
+
+        let end_lease = async {
+            proxy.grant_arrived.notified().await;
+            let lease = client.get("b", None).await.unwrap().allocation.unwrap().lease;
+            client.lease_revoke(lease).await.unwrap();
+            // No earlier renewal is valid for longer than this.
+            sleep(TTL).await;
+            drop(gate);
+        };
+        let (held, ()) = tokio::join!(client.hold(claim("b"), TTL), end_lease);
+        assert_eq!(held.err().and_then(|error| error.code()), Some(Code::NotFound));
+    }
+
+    #[tokio::test]
+    async fn instance_is_not_started_after_the_end_of_its_lease() {
+        let client = Proxy::patient_client(Proxy::start().await.listen(pending()).await);
+        let mut held = client.hold(claim("b"), 5 * TTL).await.unwrap();
+        client.lease_revoke(held.lease.id()).await.unwrap();
+        while held.lease.changed().await != LeaseStatus::Gone {}
+
+        let started = held.start(0, async |_| Ok::<_, ()>(StartAttempt::Started(()))).await;
+        assert!(matches!(started, Err(StartError::Call(_))));
     }
 }

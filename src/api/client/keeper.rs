@@ -143,6 +143,22 @@ impl Keeper {
         self.hold(lease.id, Duration::from_millis(lease.ttl_ms), LeaseStatus::Unproven)
     }
 
+    /// Waits until half of the lease's time is certainly left, and returns false if it has ended.
+    ///
+    /// Call this between a grant and the start of its instance. After an outage of the cluster or a
+    /// suspension of this process, the grant can arrive before the next renewal.
+    pub async fn wait_until_renewed(&self, lease: &mut Holding) -> bool {
+        loop {
+            match lease.status() {
+                LeaseStatus::Held { until } if until >= self.now() + lease.ttl() / 2 => {
+                    return true;
+                }
+                LeaseStatus::Gone => return false,
+                _ => lease.changed().await,
+            };
+        }
+    }
+
     fn hold(&self, id: u64, ttl: Duration, known: LeaseStatus) -> Holding {
         let (sender, status) = watch::channel(known);
         // If the task has ended, the send fails and the status never becomes `Held`.

@@ -19,13 +19,14 @@ use portwarden_server::watch::WatchEnd;
 use prost::Message;
 use prost::bytes::Bytes;
 use tokio::net::TcpListener;
+use tokio::sync::Notify;
 use tokio::time::sleep;
 use tonic::Status;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tower::service_fn;
 
-use super::Client;
+use super::{Client, Options};
 
 /// The responses to one request. On the wire, a unary response is a stream with one message.
 type Responses = BoxStream<'static, Result<Bytes, Status>>;
@@ -49,6 +50,10 @@ pub struct Proxy {
     pub batch_denials: Mutex<usize>,
     /// The request id of the first batch.
     pub batch_id: Mutex<Option<String>>,
+    /// The responses to `Allocate` and `Await` wait while this lock is held.
+    pub grants: tokio::sync::Mutex<()>,
+    /// Notified when such a response begins to wait.
+    pub grant_arrived: Notify,
 }
 
 impl Proxy {
@@ -64,7 +69,16 @@ impl Proxy {
             lost_responses: Mutex::default(),
             batch_denials: Mutex::default(),
             batch_id: Mutex::default(),
+            grants: tokio::sync::Mutex::default(),
+            grant_arrived: Notify::new(),
         })
+    }
+
+    /// Returns a client whose attempts do not time out.
+    pub fn patient_client(address: String) -> Client {
+        let timeout = Duration::from_secs(60);
+        let options = Options { timeout, attempt_timeout: timeout, ..Options::default() };
+        Client::connect(vec![address], options).unwrap()
     }
 
     pub fn node(&self) -> TestNode {
@@ -110,6 +124,12 @@ impl Proxy {
         }
 
         let responses = self.forward(method, request).await;
+        if [methods::ALLOCATE.info, methods::AWAIT.info].contains(&method)
+            && self.grants.try_lock().is_err()
+        {
+            self.grant_arrived.notify_one();
+            drop(self.grants.lock().await);
+        }
         if method.writes()
             && let left @ 1.. = &mut *self.lost_responses.lock().unwrap()
         {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | the leader changes, or the cluster is unavailable | it continues, and the request keeps its place |
 //! | the waiting lease has ended, or a restore has dropped the queue | it submits the request again, with new uids |
+//! | a grant arrives late, as after a suspension of this process | it asks again, because the grant may have ended |
 //! | somebody has stopped the request, or filled its slot | [`WaitError::Removed`] |
 //! | the waiter is dropped | it cancels the request, including a grant that it has not returned |
 
@@ -22,6 +23,8 @@ const WAITING_LEASE_TTL: Duration = Duration::from_secs(30);
 /// How long a node holds a call of `Await`. It bounds the age of the reported place, and the delay
 /// of a grant if that node hangs.
 const AWAIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A call of `Await` that has taken longer than this is repeated before its grant is returned.
+const GRANT_AGE_MAX: Duration = Duration::from_secs(10);
 /// Minimum time between the starts of two such calls. A node that holds too many of them responds
 /// at once.
 const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -228,15 +231,19 @@ impl Waiter {
         };
         self.client.record_revision(response.revision);
 
-        let Some(waiting) = response.waiting else {
+        // After a lost response, a retry can find a grant that has expired meanwhile. `Await` then
+        // reports its end. With a uid of the caller, it may be an instance that runs.
+        let lingers = |held: &v1::Allocation| held.phase() == v1::Phase::Lingering;
+        let has_expired = !self.has_given_uid() && response.allocations.iter().any(lingers);
+        if response.waiting.is_none() && !has_expired {
             return Ok(Some(self.grant(response.allocations)));
-        };
+        }
         self.stage = Stage::Queued(Duration::ZERO);
         self.has_waited = true;
 
         // The response of `Allocate` lacks the position in the queue, so `Await` fetches it. If
         // that fails, the next step tries again.
-        Ok(self.poll(Duration::ZERO).await.unwrap_or(Some(Progress::Waiting(waiting))))
+        Ok(self.poll(Duration::ZERO).await.unwrap_or(response.waiting.map(Progress::Waiting)))
     }
 
     /// Returns the error, unless the request only needs new uids or a new waiting lease.
@@ -256,12 +263,17 @@ impl Waiter {
             self.next_poll = Instant::now() + POLL_INTERVAL_MIN;
         }
 
+        let sent_at = self.keeper.now();
         let response = self.client.await_request(&self.claim_ids(), wait).await?;
         self.client.record_revision(response.revision);
         match response.state() {
             State::Waiting | State::Unspecified => {
                 self.stage = Stage::Queued(AWAIT_TIMEOUT);
                 Ok(response.waiting.map(Progress::Waiting))
+            }
+            State::Granted if self.keeper.now() > sent_at + GRANT_AGE_MAX => {
+                self.stage = Stage::Queued(Duration::ZERO);
+                Ok(None)
             }
             State::Granted => Ok(Some(self.grant(response.allocations))),
             State::Ended if !self.has_lease_ended().await? => {
@@ -287,7 +299,11 @@ impl Waiter {
     }
 
     fn can_start_over(&self) -> bool {
-        self.given.wait_lease == 0 && self.given.claims.iter().all(|claim| claim.uid.is_empty())
+        self.given.wait_lease == 0 && !self.has_given_uid()
+    }
+
+    fn has_given_uid(&self) -> bool {
+        self.given.claims.iter().any(|claim| !claim.uid.is_empty())
     }
 
     /// Cancels the lost request, so that its names are free, and prepares a new one.
@@ -333,8 +349,7 @@ impl Drop for Waiter {
         // If this fails, the request ends with its waiting lease, and an unconfirmed grant expires.
         // Until the cluster has queued the request, a uid of the caller may be that of an instance
         // which already runs.
-        let may_be_a_repeat = self.stage == Stage::Sent
-            && self.given.claims.iter().any(|claim| !claim.uid.is_empty());
+        let may_be_a_repeat = self.stage == Stage::Sent && self.has_given_uid();
         if self.close() && !may_be_a_repeat {
             self.client.withdraw(&self.request.claims);
         }
@@ -347,12 +362,16 @@ impl Drop for Waiter {
 
 #[cfg(test)]
 mod tests {
+    use std::future::pending;
+    use std::sync::{Arc, Mutex};
+
     use futures::StreamExt as _;
     use futures::stream::FuturesUnordered;
     use portwarden_grpc::testing::{TestNode, claim, request};
 
     use super::*;
     use crate::Options;
+    use crate::test_proxy::Proxy;
 
     async fn connect(node: &TestNode) -> Client {
         Client::connect(vec![node.listen().await], Options::default()).unwrap()
@@ -407,6 +426,29 @@ mod tests {
         assert!(again.uid != place.uid && again.lease != place.lease, "{again:?}");
         client.stop("b", again.ticket, "").await.unwrap();
         assert!(matches!(waiter.next().await, Err(WaitError::Removed(_))));
+    }
+
+    #[tokio::test]
+    async fn grant_that_has_ended_during_a_suspension_is_not_returned() {
+        let proxy = Proxy::start().await;
+        let client = Proxy::patient_client(proxy.listen(pending()).await);
+        let (mut waiter, place) = wait_for_a(&client, "b").await;
+        let now = Arc::new(Mutex::new(Duration::ZERO));
+        let clock = now.clone();
+        waiter.keeper =
+            Keeper::start_with(client.clone(), Arc::new(move || *clock.lock().unwrap()));
+        client.force_release("a", "test").await.unwrap();
+
+        let gate = proxy.grants.lock().await;
+        let suspend = async {
+            proxy.grant_arrived.notified().await;
+            client.force_release("b", "test").await.unwrap();
+            client.lease_revoke(place.lease).await.unwrap();
+            *now.lock().unwrap() += WAITING_LEASE_TTL;
+            drop(gate);
+        };
+        let (granted, ()) = tokio::join!(waiter.granted(), suspend);
+        assert_ne!(granted.unwrap()[0].uid, place.uid);
     }
 
     #[tokio::test]

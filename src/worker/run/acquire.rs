@@ -33,7 +33,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden_client::{Client, ClientError, Holding, Keeper, LeaseStatus, WaitError, Waiter};
+use portwarden_client::{Client, ClientError, Holding, Keeper, WaitError, Waiter};
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{Precondition, Reason, v1};
 use portwarden_table::Cause;
@@ -373,7 +373,7 @@ impl Acquirer {
                 .await?
         };
 
-        if !wait_until_renewed(lease, keeper).await {
+        if !keeper.wait_until_renewed(lease).await {
             return Err(RunError::GrantLost("its lease has ended".into()));
         }
 
@@ -577,17 +577,5 @@ fn is_transient(error: &RunError) -> bool {
             matches!(error.reason(), Some(Reason::PortsClosing | Reason::LowSpace))
         }
         _ => false,
-    }
-}
-
-/// Waits until half of the lease's time is certainly left, and returns false if it has ended. After
-/// an outage, the grant can arrive before the next renewal.
-async fn wait_until_renewed(lease: &mut Holding, keeper: &Keeper) -> bool {
-    loop {
-        match lease.status() {
-            LeaseStatus::Held { until } if until >= keeper.now() + lease.ttl() / 2 => return true,
-            LeaseStatus::Gone => return false,
-            _ => lease.changed().await,
-        };
     }
 }

@@ -922,7 +922,9 @@ class Core(Generic[E]):
         The instance starts on this machine. So a claim without `worker`, `selector` and `spread`
         gets the worker that `PORTWARDEN_WORKER` or `client.toml` names, if there is one.
 
-        `wait`, `priority`, `preemptible`, `time` and the errors are those of `allocate`.
+        `wait`, `priority`, `preemptible`, `time` and the errors are those of `allocate`. The lease
+        can end before the grant arrives, for example while this process is suspended. A claim that
+        waits and has no uid then joins the queue again. Any other claim raises `StaleToken`.
         """
         claim = _on_own_worker(claim)
         if claim.lease:
@@ -934,32 +936,46 @@ class Core(Generic[E]):
             claim = replace(claim, confirm_within=CONFIRM_WITHIN_MAX)
         options = {"priority": priority, "preemptible": preemptible, **_time_limit(time)}
 
+        allocation, lease = await self._allocate_on_lease(claim, options, wait, ttl)
+        held = AsyncHeld(self, allocation, lease)
+        async with self._ending(lease, held):
+            yield held
+
+    async def _allocate_on_lease(
+        self, claim: Claim, options: dict[str, Any], wait: float, ttl: float
+    ) -> tuple[Allocation, Lease[E]]:
+        """Allocates a claim on a new lease, and returns both only while that lease exists."""
+
         def gang(lease: int) -> list[Claim]:
             return [replace(claim, lease=lease)]
 
-        granted: list[Allocation] = []
-        if wait > 0:
-            granted, lease = await self._wait(gang, options, wait, ttl)
-        else:
-            lease = await self._grant(ttl)
+        until = time.monotonic() + wait
+        while True:
+            granted: list[Allocation] = []
+            if wait > 0:
+                granted, lease = await self._wait(gang, options, until - time.monotonic(), ttl)
+            else:
+                lease = await self._grant(ttl)
 
-        try:
-            if not granted:
-                response = await self._allocate(gang(lease.id), options, self._caller.deadline())
-                granted = response.allocations
-            if lease._ends_soon():
-                # After an outage of the cluster, `lost` would be set although the lease exists.
-                with contextlib.suppress(errors.Unavailable):
-                    await self._keeper.renew(lease)
-        except BaseException as cause:
-            if granted:
+            try:
+                if not granted:
+                    deadline = self._caller.deadline()
+                    granted = (await self._allocate(gang(lease.id), options, deadline)).allocations
+                if await self._keeper.is_alive(lease, max(until, self._caller.deadline())):
+                    return granted[0], lease
+            except BaseException as cause:
+                if granted and not claim.adopt:
+                    self._withdrawals.add(granted)
+                await self._end_unused(lease, cause)
+                raise
+
+            # The ports and GPUs may already belong to the next holder. An adopted instance runs, so
+            # its allocation is left to the agent.
+            if not claim.adopt:
                 self._withdrawals.add(granted)
-            await self._end_unused(lease, cause)
-            raise
-
-        held = AsyncHeld(self, granted[0], lease)
-        async with self._ending(lease, held):
-            yield held
+            if wait <= 0 or claim.uid:
+                why = f"the lease of {granted[0].name} has ended before its start; allocate again"
+                raise errors.StaleToken(why, "not_found")
 
     async def run(
         self,

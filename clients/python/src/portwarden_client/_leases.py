@@ -22,7 +22,7 @@ from ._calls import ATTEMPT_TIMEOUT, LEASE_KEEP_ALIVE, Caller
 from ._endpoints import Rotation
 from ._status import NotDone, Uncertain
 from ._transport import WAIT_MAX, Transport
-from .errors import Refused
+from .errors import Refused, Unavailable
 
 E = TypeVar("E", bound=Union[threading.Event, asyncio.Event])
 
@@ -31,6 +31,7 @@ log = logging.getLogger("portwarden_client")
 RENEWALS_PER_TTL = 3
 RESPONSE_TIMEOUT_MIN = 0.5
 """Minimum timeout for a renewal. It doubles after each overdue response."""
+RETRY_DELAY = 0.5
 KEEP_ALIVE_LEASES_MAX = 1024
 """Maximum number of leases in one request."""
 
@@ -53,6 +54,7 @@ class Lease(Generic[E]):
     def __init__(self, id: int, ttl: float, sent_at: float, transport: Transport[E]) -> None:
         self.id = id
         self._owner = os.getpid()
+        self._has_ended = False
         self._on_end: Callable[[], None] = lambda: None
         self._renewed(sent_at, ttl)
         self.lost = transport.expiring_event(lambda: self._until - clock())
@@ -106,6 +108,26 @@ class Keeper(Generic[E]):
         response = await self._caller.call(LEASE_KEEP_ALIVE, {"ids": [str(lease.id)]})
         return self._apply(lease, sent_at, response.renewals[0].ttl_ms)
 
+    async def is_alive(self, lease: Lease[E], until: float) -> bool:
+        """Returns true if the lease certainly exists now, and false if it has ended.
+
+        After an outage of the cluster or a suspension of this process, a grant can arrive before
+        the next renewal. Raises `Unavailable` if the answer is still unknown at `until`.
+        """
+        while not lease._has_ended and lease._ends_soon():
+            why = "the response came too late"
+            try:
+                await self.renew(lease)
+            except Unavailable as error:
+                why = str(error)
+
+            if lease._has_ended or lease._until > clock():
+                break
+            if time.monotonic() >= until:
+                raise Unavailable(f"lease {lease.id} was not renewed in time: {why}")
+            await self._caller.transport.sleep(RETRY_DELAY)
+        return not lease._has_ended
+
     async def _run(self) -> None:
         rotation = Rotation(self._caller.endpoints)
         overdue = 0
@@ -157,6 +179,7 @@ class Keeper(Generic[E]):
         if ttl_ms:
             lease._renewed(sent_at, ttl_ms / 1000)
         else:
+            lease._has_ended = True
             lease._until = sent_at
             lease.lost.set()
             self.remove(lease)

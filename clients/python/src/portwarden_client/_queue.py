@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from . import _calls as calls
 from . import errors
 from ._calls import Caller, Method
+from ._leases import clock
 from ._withdrawals import Withdrawals, claim_ids
 from .types import Allocation, Claim, WaitingRequest
 
@@ -23,6 +24,9 @@ T = TypeVar("T")
 
 LONG_POLL = 5.0
 """How long a node may delay its response while the request waits."""
+GRANT_AGE_MAX = 10.0
+"""A poll that has taken longer than this is repeated before its grant is returned. The process may
+have been suspended, and the grant may have ended meanwhile."""
 POLL_INTERVAL = 1.0
 """Minimum time between the starts of two calls for the same request."""
 LONG_POLLS_MAX = 50
@@ -67,8 +71,13 @@ class Queue:
             if not may_repeat:
                 self._withdrawals.add(claims)
             raise
+
+        # After a lost response, a retry can find a grant that has expired meanwhile.
+        lingers = any(held.phase == "LINGERING" for held in response.allocations)
+        if response.allocations and (may_repeat or not lingers):
+            return response.allocations
         try:
-            return response.allocations or await self._wait_for_grant(claims, until)
+            return await self._wait_for_grant(claims, until)
         except BaseException as cause:
             await self._withdraw(claims, cause)
             raise
@@ -93,9 +102,11 @@ class Queue:
     async def _wait_for_grant(self, claims: Sequence[Claim], until: float) -> list[Allocation]:
         name = claims[0].name
         while True:
-            began = time.monotonic()
+            began, sent_at = time.monotonic(), clock()
             response = await self._poll(claims, until)
             if response.state == "GRANTED":
+                if clock() - sent_at > GRANT_AGE_MAX:
+                    continue
                 return response.allocations
             if response.state != "WAITING":
                 error = Forgotten if response.state == "UNKNOWN" else errors.RequestEnded
