@@ -127,7 +127,7 @@ paths:
         name: ticks
         schema:
           type: boolean
-        description: Also send the events of the type tick. There can be more than one a second. It needs a stream without `worker`.
+        description: Also send the events of the kind TICK. There can be more than one a second. It needs a stream without `worker`.
       responses:
         '200':
           description: |-
@@ -536,7 +536,7 @@ paths:
         Sets or removes the `unhealthy` mark of an allocation. A holder calls this when its instance has failed its health
         checks for a while, and when it passes one again. Each call is a write, so report only changes.
 
-        A mark from before the first Confirm has the effect of ConfirmRequest.ready = false, and works at every feature level.
+        A mark from before the first Confirm has the effect of ConfirmRequest.ready = false.
 
         Idempotent by name and token: an existing mark keeps its reason and its time.
 
@@ -2131,7 +2131,11 @@ components:
           description: 'Present if the request is in the queue. It has neither `position` nor `reason`: Queue.Await returns them.'
     Allocation:
       type: object
-      description: The ports and GPUs that an instance holds.
+      description: |-
+        The ports and GPUs that an instance holds.
+
+        Most clients decide by `state`, `fills_slot` and `discovery`, which the node computes from the other fields. A node of
+        0.7.0 omits these three, so any response can lack them during an upgrade. Absent means unknown, and never false.
       required:
       - name
       - uid
@@ -2339,6 +2343,56 @@ components:
         confirmed:
           type: boolean
           description: The allocation is BOUND, or was so before it became LINGERING.
+        state:
+          allOf:
+          - $ref: '#/components/schemas/Allocation.State'
+          description: |-
+            The condition of the instance. It does not decide the next two fields: a STOPPING instance can still fill its slot,
+            and an UNKNOWN one can be LISTED.
+        fillsSlot:
+          type: boolean
+          description: |-
+            The cluster refuses other claims for `slot`. A scheduler starts an instance for each slot that no allocation fills.
+            False if `slot` is empty.
+        discovery:
+          allOf:
+          - $ref: '#/components/schemas/Allocation.Discovery'
+          description: Whether the instance should get requests. The value applies to each port that is not in `loopback_ports`.
+    Allocation.Discovery:
+      enum:
+      - DISCOVERY_UNSPECIFIED
+      - LISTED
+      - FALLBACK
+      - HIDDEN
+      type: string
+      description: |-
+        Whether an instance should get requests. Clients must treat values of later versions like HIDDEN.
+
+        - `LISTED`: Send requests to it.
+        - `FALLBACK`: Send requests to it only if no instance of its service is LISTED. It was ready, but is unhealthy or may be dead.
+        - `HIDDEN`: Send no requests to it. It is not ready, is stopping or private, or has no port that clients can reach.
+    Allocation.State:
+      enum:
+      - STATE_UNSPECIFIED
+      - ACTIVE
+      - UNHEALTHY
+      - STARTING
+      - UNKNOWN
+      - UNREACHABLE
+      - STOPPING
+      - ENDED
+      type: string
+      description: |-
+        The condition of an instance. If several values apply, the last of them in this list wins. Clients must treat
+        values of later versions like UNKNOWN.
+
+        - `ACTIVE`: The instance is confirmed, and none of the values below applies.
+        - `UNHEALTHY`: The instance fails its health checks. `unhealthy` has the reason.
+        - `STARTING`: The instance is not confirmed yet, or was confirmed as not ready.
+        - `UNKNOWN`: The holder has lost its lease or missed its confirm deadline. The instance may still run. `reason` has the cause.
+        - `UNREACHABLE`: Neither the worker's agent nor a `portwarden run` is in contact. The machine may be dead, or only cut off.
+        - `STOPPING`: The instance was asked to end, or its holder is shutting it down. It keeps its ports and GPUs. `stop` has the cause.
+        - `ENDED`: The allocation no longer exists, and the other fields are its last values. Only the response or the event that reports the end has this state.
     AttachRequest:
       type: object
       additionalProperties: false
@@ -2687,14 +2741,14 @@ components:
             slots to start exactly one replacement while the old allocation keeps its ports and GPUs. `name` must begin with the
             slot, and should be new for each start. Empty: no slot.
 
-            An allocation fills its slot until it ends, is asked to end, or has `worker_lost` without `supervised`. Until then,
-            other claims for the slot fail with NAME_TAKEN. A replaced allocation is asked to end only when its replacement is
-            confirmed. If it regains contact before that, both fill the slot.
+            Other claims for the slot fail with NAME_TAKEN while an allocation has `fills_slot`: until it ends, is asked to end,
+            or loses contact. A replaced allocation is asked to end only when its replacement is confirmed. If it regains
+            contact before that, both fill the slot.
 
-            From feature level 10, the GPUs, CPUs and memory stay reserved for the owner and the slot, for 30 s after a crash or
+            The GPUs, CPUs and memory stay reserved for the owner and the slot, for 30 s after a crash or
             the owner's own stop. Only a higher priority can take them. The next allocation continues the time limit.
 
-            From that level, a claim with a slot can also wait in the queue. A slot has at most one waiting request, so a second
+            A claim with a slot can also wait in the queue. A slot has at most one waiting request, so a second
             one fails with NAME_TAKEN. A claim that fits now is still granted. The request leaves the queue as soon as the slot is
             filled, also by an allocation that regains contact. It preempts nothing while the slot's last instance is still ending.
         holder:
@@ -2725,7 +2779,7 @@ components:
           type: boolean
           description: |-
             Only with `adopt`: whether the instance is ready for requests, as in ConfirmRequest. A retry may have another value,
-            which is ignored. It needs feature level 10, and a node of 0.6.0 ignores it.
+            which is ignored.
     ClaimExplanation:
       type: object
       description: Explains the placement of one claim, after the earlier claims of the request were placed.
@@ -2821,8 +2875,6 @@ components:
           description: |-
             Whether the instance is ready for requests. False sets a mark with Unhealthy.starting, unless the allocation is already
             confirmed. True removes such a mark, and no other. Absent: keep the mark, if any. Without one, the instance counts as ready.
-
-            It needs feature level 10, and a node of 0.6.0 ignores it. SetHealth has the same effect there.
     ConfirmResponse:
       type: object
       required:
@@ -4939,7 +4991,7 @@ components:
         allocation:
           allOf:
           - $ref: '#/components/schemas/Allocation'
-          description: The allocation as it was before the release, or with `lingering` as it is now. Absent if `released` is false.
+          description: The allocation with the state ENDED, or with `lingering` as it is now. Absent if `released` is false.
         revision:
           format: uint64
           pattern: ^[0-9]+$
@@ -5035,10 +5087,10 @@ components:
         allocation:
           allOf:
           - $ref: '#/components/schemas/Allocation'
-          description: The allocation with its new port. If `reclaimed`, the allocation as it was at its end.
+          description: The allocation with its new port. With `reclaimed`, it is ENDED, or STOPPING while its instance may still run.
         reclaimed:
           type: boolean
-          description: No other port was available, so the allocation has ended.
+          description: No other port was available, so the cluster has released the allocation.
         reason:
           type: string
           description: Why it was reclaimed or has kept its port. Empty otherwise.
@@ -5903,6 +5955,7 @@ components:
           type: object
     WatchEvent:
       type: object
+      description: One change of the cluster's data.
       required:
       - type
       - revision
@@ -5913,22 +5966,7 @@ components:
       properties:
         type:
           type: string
-          description: |-
-            The kind of the change. Clients must ignore unknown kinds.
-
-            - Allocations: allocated, confirmed, swapped (a port was replaced), attached, taken_over, seen_open (the agent has
-              seen a port of an allocation without a handle in use), stopping (its instance was asked to end), overdue (it has
-              not ended in time), loopback (its `loopback_ports` have changed), updated (its time limit, priority, `notice`,
-              `unhealthy`, `worker_lost`, `address` or the vendor of a GPU has changed), lingering, released, reclaimed.
-            - The queue: queued, dequeued (`reason` is "granted" or the cause of its end), queue_changed (it has a reservation,
-              or exceeds a quota, or no longer does, or its rank or time limit has changed), cancelled (`reason` has a name that
-              was not in the queue, or that of a stopped job or array), quota (`reason` has the owner).
-              A grant from the queue is also `allocated`.
-            - Workers: worker (added or changed), worker_removed.
-            - Leases: lease_granted, lease_ended.
-            - The cluster: feature_level (`reason` has the new level), sizing (`reason` has the new size), token_created and
-              token_revoked (`reason` has the name), certificates_recorded and certificates_revoked (`reason` begins with the name),
-              tick (the cluster clock has advanced; only with WatchRequest.ticks).
+          description: The name of `kind` in lower case, such as "taken_over".
         revision:
           format: uint64
           pattern: ^[0-9]+$
@@ -5936,14 +5974,14 @@ components:
         allocation:
           allOf:
           - $ref: '#/components/schemas/Allocation'
-          description: 'The allocation after the change. For released and reclaimed: the allocation before it.'
+          description: The allocation after the change. For RELEASED and RECLAIMED, it has its last values and the state ENDED.
         reason:
           type: string
-          description: 'Why the allocation is stopping, lingers, was released or was reclaimed. For lease_ended: "expired" or "revoked".'
+          description: 'Why the allocation is stopping, lingers, was released or was reclaimed. For LEASE_ENDED: "expired" or "revoked".'
         worker:
           allOf:
           - $ref: '#/components/schemas/Worker'
-          description: The worker after the change. For worker_removed, only its name is set.
+          description: The worker after the change. For WORKER_REMOVED, only its name is set.
         lease:
           $ref: '#/components/schemas/Lease'
         by:
@@ -5957,14 +5995,84 @@ components:
         waiting:
           allOf:
           - $ref: '#/components/schemas/WaitingRequest'
-          description: For queued, queue_changed and dequeued, without `position` and `reason`.
+          description: For QUEUED, QUEUE_CHANGED and DEQUEUED, without `position` and `reason`.
         clockMs:
           format: uint64
           pattern: ^[0-9]+$
           type: string
           description: |-
-            For tick: the new value of the cluster clock, by which time limits count. It is the time that leaders have measured,
+            For TICK: the new value of the cluster clock, by which time limits count. It is the time that leaders have measured,
             and is unrelated to the Unix time.
+        kind:
+          allOf:
+          - $ref: '#/components/schemas/WatchEvent.Kind'
+          description: The kind of the change. A node of 0.7.0 sends only `type`.
+    WatchEvent.Kind:
+      enum:
+      - KIND_UNSPECIFIED
+      - ALLOCATED
+      - CONFIRMED
+      - SWAPPED
+      - ATTACHED
+      - TAKEN_OVER
+      - SEEN_OPEN
+      - LOOPBACK
+      - UPDATED
+      - STOPPING
+      - OVERDUE
+      - LINGERING
+      - RELEASED
+      - RECLAIMED
+      - QUEUED
+      - QUEUE_CHANGED
+      - DEQUEUED
+      - CANCELLED
+      - QUOTA
+      - WORKER
+      - WORKER_REMOVED
+      - LEASE_GRANTED
+      - LEASE_ENDED
+      - FEATURE_LEVEL
+      - SIZING
+      - TOKEN_CREATED
+      - TOKEN_REVOKED
+      - CERTIFICATES_RECORDED
+      - CERTIFICATES_REVOKED
+      - TICK
+      type: string
+      description: |-
+        Later versions can add kinds. To keep a copy of the allocations, a client needs none of them: it stores the
+        `allocation` of each event, or deletes it if its state is ENDED.
+
+        - `ALLOCATED`: The allocation was granted, at once or from the queue.
+        - `CONFIRMED`: The allocation was confirmed.
+        - `SWAPPED`: A port of the allocation was replaced.
+        - `ATTACHED`: The allocation was attached to a lease, or detached from one.
+        - `TAKEN_OVER`: The allocation has a new holder and a new token.
+        - `SEEN_OPEN`: The agent has seen a port in use, and the allocation has no liveness handle.
+        - `LOOPBACK`: The `loopback_ports` of the allocation have changed.
+        - `UPDATED`: Another field of the allocation has changed, such as `unhealthy`, `worker_lost`, `address` or its time limit.
+        - `STOPPING`: The allocation has a new `stop` mark.
+        - `OVERDUE`: The allocation is stopping or lingers, and has not ended in time.
+        - `LINGERING`: The allocation has become LINGERING.
+        - `RELEASED`: The holder or an operator has ended the allocation.
+        - `RECLAIMED`: The cluster has ended the allocation.
+        - `QUEUED`: The request in `waiting` has joined the queue.
+        - `QUEUE_CHANGED`: The rank, the time limit or the reservation of the request has changed, or whether it exceeds a quota.
+        - `DEQUEUED`: The request has left the queue. `reason` is "granted", or the cause of its end.
+        - `CANCELLED`: A request was cancelled that was not in the queue, or a job or an array was stopped. `reason` has its name.
+        - `QUOTA`: A quota or a team has changed. `reason` has the owner.
+        - `WORKER`: The worker was added or changed.
+        - `WORKER_REMOVED`: The worker was removed.
+        - `LEASE_GRANTED`: The lease was created.
+        - `LEASE_ENDED`: The lease has expired or was revoked.
+        - `FEATURE_LEVEL`: The cluster has a new feature level, which is in `reason`.
+        - `SIZING`: The cluster has a new size, which is in `reason`.
+        - `TOKEN_CREATED`: An access token was created. `reason` has its name.
+        - `TOKEN_REVOKED`: An access token was revoked. `reason` has its name.
+        - `CERTIFICATES_RECORDED`: The certificates of a machine were recorded. `reason` begins with its name.
+        - `CERTIFICATES_REVOKED`: The certificates of a machine were revoked. `reason` has its name.
+        - `TICK`: The cluster clock has advanced. Only a watch with `ticks` gets this event.
     Worker:
       type: object
       description: 'A worker: its configuration, and how much of it is in use.'

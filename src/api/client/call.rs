@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use portwarden_dialer::error::causes;
 use portwarden_proto::methods::{Effect, MEMBERS, Method, MethodInfo, STATUS};
-use portwarden_proto::{BytesCodec, Precondition, v1};
+use portwarden_proto::{BytesCodec, Precondition, add_missing_facts, v1};
 use portwarden_util::guard;
-use prost::Message;
 use prost::bytes::Bytes;
+use prost::{DecodeError, Message};
 use rand::Rng as _;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::client::Grpc;
@@ -44,14 +44,14 @@ impl Client {
     pub(super) async fn call<Req, Res>(&self, method: Method<Req, Res>, request: Req) -> Result<Res>
     where
         Req: Message,
-        Res: Message + Default,
+        Res: Message + Default + 'static,
     {
         let response = self.relay(method.info, request.encode_to_vec().into()).await?;
         decode(method.info, response)
     }
 
     /// Like [`Client::call`]. Also returns whether an earlier attempt may still be in flight.
-    pub(super) async fn call_tracked<Req: Message, Res: Message + Default>(
+    pub(super) async fn call_tracked<Req: Message, Res: Message + Default + 'static>(
         &self,
         method: Method<Req, Res>,
         request: Req,
@@ -63,7 +63,7 @@ impl Client {
     }
 
     /// Like [`Client::call`], for a method whose concurrent calls can share a request.
-    pub(super) async fn call_command<Req, Res: Message + Default>(
+    pub(super) async fn call_command<Req, Res: Message + Default + 'static>(
         &self,
         method: Method<Req, Res>,
         command: Command,
@@ -73,7 +73,7 @@ impl Client {
 
     /// Like [`Client::call_command`]. `uncertain` is the error of an earlier call whose outcome is
     /// unknown.
-    pub(super) async fn call_after<Req, Res: Message + Default>(
+    pub(super) async fn call_after<Req, Res: Message + Default + 'static>(
         &self,
         method: Method<Req, Res>,
         command: Command,
@@ -238,13 +238,13 @@ impl Client {
     ) -> Result<Res, AttemptError>
     where
         Req: Message,
-        Res: Message + Default,
+        Res: Message + Default + 'static,
     {
         let request = request.encode_to_vec().into();
         let request_id = self.shared.request_ids.generate();
         let response =
             send_unary(method.info.path, endpoint, request, request_id, time_limit).await?;
-        Res::decode(response).map_err(|error| AttemptError::Uncertain {
+        decode_with_facts(response).map_err(|error| AttemptError::Uncertain {
             why: format!("cannot decode the response: {error}").into(),
         })
     }
@@ -338,14 +338,20 @@ pub(super) async fn send_unary(
         .await
 }
 
-fn decode<Res: Message + Default>(method: MethodInfo, response: Bytes) -> Result<Res> {
-    Res::decode(response).map_err(|error| {
+fn decode<Res: Message + Default + 'static>(method: MethodInfo, response: Bytes) -> Result<Res> {
+    decode_with_facts(response).map_err(|error| {
         let why = format!("cannot decode the response: {error}");
         match method.effect {
             Effect::Read => ClientError::Unavailable { why: why.into(), overloaded: false },
             _ => ClientError::OutcomeUnknown { why },
         }
     })
+}
+
+fn decode_with_facts<Res: Message + Default + 'static>(bytes: Bytes) -> Result<Res, DecodeError> {
+    let mut response = Res::decode(bytes)?;
+    add_missing_facts(&mut response);
+    Ok(response)
 }
 
 /// Runs `call` on the connection of an endpoint and classifies its error. A timeout leaves the

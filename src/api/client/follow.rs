@@ -106,13 +106,10 @@ impl Follow {
     fn apply(&mut self, update: WatchUpdate) -> FollowUpdate {
         for event in &update.events {
             let Some(allocation) = &event.allocation else { continue };
-            match event.r#type.as_str() {
-                "released" | "reclaimed" => {
-                    self.allocations.remove(&allocation.name);
-                }
-                _ => {
-                    self.allocations.insert(allocation.name.clone(), allocation.clone());
-                }
+            if allocation.has_ended() {
+                self.allocations.remove(&allocation.name);
+            } else {
+                self.allocations.insert(allocation.name.clone(), allocation.clone());
             }
         }
         self.revision = update.revision;

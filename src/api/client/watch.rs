@@ -17,7 +17,7 @@
 use std::time::Duration;
 
 use portwarden_proto::methods::{self, Effect};
-use portwarden_proto::{Reason, v1};
+use portwarden_proto::{Reason, add_missing_facts, v1};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Streaming};
 use uuid::Uuid;
@@ -60,7 +60,7 @@ pub struct WatchUpdate {
 ///         update => update?,
 ///     };
 ///     for event in update.events {
-///         println!("revision {}: {}", event.revision, event.r#type);
+///         println!("revision {}: {:?}", event.revision, event.kind());
 ///     }
 /// }
 /// # }
@@ -234,7 +234,8 @@ impl Watch {
         }
     }
 
-    fn take(&mut self, message: v1::WatchResponse) -> Option<WatchUpdate> {
+    fn take(&mut self, mut message: v1::WatchResponse) -> Option<WatchUpdate> {
+        add_missing_facts(&mut message);
         self.rotation.streamed();
         self.compacted = None;
         let v1::WatchResponse { revision, events, partial } = message;

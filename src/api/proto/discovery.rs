@@ -1,12 +1,13 @@
-//! The rule of service discovery (decision 46). It has two steps:
+//! Service discovery (decision 46), from the `discovery` that the node states for each allocation.
 //!
 //! 1. [`Allocation::discoverable_port`] selects the instances that should be serving. Prometheus
 //!    gets all of them, so that it can alert about those that are not.
 //! 2. [`discover`] leaves out those that may be broken or dead, unless no other is left.
 //!
-//! The Python client has the same rule in `_discovery.py`. `discovery_cases.json` tests both.
+//! `discovery_cases.json` tests the whole rule, here and in the Python client.
 
-use crate::v1::{Allocation, Phase, Port};
+use crate::v1::allocation::Discovery;
+use crate::v1::{Allocation, Port};
 
 /// The label with the value `true` that `run --private` sets.
 pub const PRIVATE_LABEL: &str = "portwarden/private";
@@ -14,8 +15,8 @@ pub const PRIVATE_LABEL: &str = "portwarden/private";
 /// Selects the servers that should get the requests of a service, each with its
 /// [port](Allocation::discoverable_port). Pass all allocations of that service, and no others.
 ///
-/// Servers that are unhealthy or [out of contact](Allocation::is_out_of_contact) are left out. If
-/// no other is left, they all stay, because an empty list fails every request for certain.
+/// It returns the `LISTED` servers. Without one, it returns those with `FALLBACK`, because an empty
+/// list fails every request for certain.
 pub fn discover<'a>(
     service: impl IntoIterator<Item = &'a Allocation>,
     port_name: Option<&str>,
@@ -23,8 +24,9 @@ pub fn discover<'a>(
     let with_port = |held: &'a Allocation| Some((held, held.discoverable_port(port_name)?));
     let mut servers: Vec<_> = service.into_iter().filter_map(with_port).collect();
 
-    if servers.iter().any(|(held, _)| !held.is_in_doubt()) {
-        servers.retain(|(held, _)| !held.is_in_doubt());
+    let is_listed = |held: &Allocation| held.discovery_or_derived() == Discovery::Listed;
+    if servers.iter().any(|(held, _)| is_listed(held)) {
+        servers.retain(|(held, _)| is_listed(held));
     }
     servers
 }
@@ -42,37 +44,18 @@ impl Allocation {
     /// Returns the port to which clients should connect: the first one with this name, or the first
     /// of all.
     ///
-    /// Returns `None` if the instance is not ready, was asked to stop, is private, has no such
-    /// port, or does not listen on it at the worker's address. To route requests, use [`discover`].
+    /// Returns `None` if the instance is `HIDDEN`, has no such port, or does not listen on it at
+    /// the worker's address. To route requests, use [`discover`].
     pub fn discoverable_port(&self, name: Option<&str>) -> Option<&Port> {
-        let is_serving = self.was_ready() && self.stop.is_none() && !self.is_private();
+        let is_serving =
+            matches!(self.discovery_or_derived(), Discovery::Listed | Discovery::Fallback);
         let port = self.ports.iter().find(|port| name.is_none_or(|name| port.name == name));
         port.filter(|port| is_serving && !self.loopback_ports.contains(&port.number))
     }
 
-    /// Whether the holder has marked the instance as not ready yet.
-    pub fn is_starting(&self) -> bool {
-        self.unhealthy.as_ref().is_some_and(|mark| mark.starting)
-    }
-
-    /// Whether the instance has been ready, and nothing shows that it has ended.
-    fn was_ready(&self) -> bool {
-        if self.is_starting() {
-            return false;
-        }
-
-        // A hold outlives its programs. `run` keeps it on a lease while one of them is ready,
-        // unless the machine is cut off.
-        if self.is_hold() && self.lease == 0 {
-            return self.confirmed && self.lease_ended && self.worker_lost;
-        }
-        self.phase() == Phase::Bound || (self.confirmed && self.lease_ended)
-    }
-
-    /// Whether the instance fails its checks, or could have ended unnoticed.
-    fn is_in_doubt(&self) -> bool {
-        let is_unwatched = self.lease_ended && self.liveness.is_none();
-        self.unhealthy.is_some() || self.is_out_of_contact() || is_unwatched
+    /// Returns `discovery`, also for a message that has not passed through the client.
+    fn discovery_or_derived(&self) -> Discovery {
+        if self.discovery.is_some() { self.discovery() } else { self.derive_discovery() }
     }
 
     /// Formats a port of the allocation as `host:port`. An IPv6 address gets brackets.
@@ -88,6 +71,7 @@ impl Allocation {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::v1::Phase;
 
     #[test]
     fn only_ports_that_can_serve_are_discoverable() {

@@ -6,12 +6,14 @@
 mod allocation;
 mod bytes_codec;
 mod discovery;
+mod facts;
 mod foreign;
 mod history;
 mod holder;
 mod identity;
 mod liveness;
 pub mod methods;
+mod missing_facts;
 mod queue;
 mod stop;
 mod words;
@@ -21,6 +23,7 @@ pub use v1::error::{Precondition, Reason};
 pub use self::bytes_codec::BytesCodec;
 pub use self::discovery::{PRIVATE_LABEL, discover};
 pub use self::holder::{RANK_INFIX, RANK_LABEL};
+pub use self::missing_facts::add_missing_facts;
 pub use self::words::{PLAIN_WORD, is_plain_word};
 
 pub mod v1 {

@@ -201,9 +201,9 @@ pub fn of_version(allocation: &v1::Allocation) -> v1::Allocation {
     }
 }
 
-/// The event without its timestamps.
+/// The event without its timestamps, and without the `kind` that a node of 0.7.0 omits.
 pub fn event_without_times(event: &v1::WatchEvent) -> v1::WatchEvent {
-    let mut event = v1::WatchEvent { at_ms: 0, ..event.clone() };
+    let mut event = v1::WatchEvent { at_ms: 0, kind: None, ..event.clone() };
     event.allocation.iter_mut().for_each(clear_times);
     event.waiting.iter_mut().for_each(clear_request_times);
     event
@@ -244,8 +244,9 @@ pub fn response_without_times(response: &Response) -> Response {
 }
 
 /// The remaining time is that of the moment in which the node sent the message, which can be after
-/// later ticks.
+/// later ticks. The facts follow from the other fields, and a node of 0.7.0 omits them.
 fn clear_times(allocation: &mut v1::Allocation) {
+    (allocation.state, allocation.fills_slot, allocation.discovery) = (None, None, None);
     allocation.remaining_ms = None;
     (allocation.granted_at_ms, allocation.changed_at_ms) = (0, 0);
     allocation.stop.iter_mut().for_each(|stop| stop.at_ms = 0);

@@ -440,7 +440,7 @@ fn long_list_is_refused_before_it_is_converted() {
 
 /// The cases are in the JSON of the API, so that the Python client can run them too.
 #[test]
-fn discovery_follows_the_shared_cases() {
+fn facts_and_discovery_follow_the_shared_cases() {
     let file = include_str!("../../../api/proto/discovery_cases.json");
     let file: Value = serde_json::from_str(file).unwrap();
     let kind = TYPES.get_message_by_name("portwarden.v1.Allocation").unwrap();
@@ -455,6 +455,13 @@ fn discovery_follows_the_shared_cases() {
         let message = DynamicMessage::deserialize(kind.clone(), Value::Object(fields));
         message.unwrap().transcode_to().unwrap()
     };
+
+    for (name, facts) in file["facts"].as_object().unwrap() {
+        let mut held = server(&name.as_str().into());
+        held.add_facts();
+        let (state, discovery) = (held.state().as_str_name(), held.discovery().as_str_name());
+        assert_eq!(json!([state, held.fills_slot, discovery]), *facts, "{name}");
+    }
 
     for case in file["cases"].as_array().unwrap() {
         let names = ["listed", "unlisted"].map(|key| case[key].as_array().unwrap());

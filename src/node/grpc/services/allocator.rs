@@ -273,13 +273,15 @@ impl Write for Release {
 
     fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::ReleaseResponse> {
         let (allocation, lingering) = match outcome {
-            Outcome::Released(allocation) => (allocation, false),
-            Outcome::Lingers(allocation) => (Some(allocation), true),
+            Outcome::Released(held) => {
+                (held.map(|held| convert::ended_allocation(&held, lookup)), false)
+            }
+            Outcome::Lingers(held) => (Some(convert::allocation(&held, lookup)), true),
             _ => return None,
         };
         Some(v1::ReleaseResponse {
             released: allocation.is_some(),
-            allocation: allocation.map(|a| convert::allocation(&a, lookup)),
+            allocation,
             revision,
             lingering,
         })
@@ -460,7 +462,13 @@ impl Write for ReportConflict {
             Outcome::NotSwapped { allocation, reason } => (allocation, false, true, reason),
             _ => return None,
         };
-        let allocation = Some(convert::allocation(&allocation, lookup));
+
+        // A reclaimed allocation with the mark of a release still lingers.
+        let allocation = Some(if reclaimed && !allocation.is_released() {
+            convert::ended_allocation(&allocation, lookup)
+        } else {
+            convert::allocation(&allocation, lookup)
+        });
         Some(v1::ReportConflictResponse { allocation, reclaimed, reason, revision, kept })
     }
 }

@@ -628,7 +628,7 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         number: port.number.into(),
     });
 
-    v1::Allocation {
+    let mut shown = v1::Allocation {
         name: claim.name.as_str().into(),
         uid: claim.uid.as_str().into(),
         worker: held.worker.as_str().into(),
@@ -673,7 +673,19 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         uncollected: held.is_uncollected(),
         runner: held.runner().map(holder::runner_message),
         notice: held.notice.as_deref().unwrap_or_default().into(),
-    }
+        state: None,
+        fills_slot: None,
+        discovery: None,
+    };
+    shown.add_facts();
+    shown
+}
+
+/// Converts an allocation that the table has just removed.
+pub fn ended_allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
+    let mut shown = allocation(held, lookup);
+    shown.set_ended();
+    shown
 }
 
 /// The API shows draining as a stop with the cause `UNLISTED`, until the instance is asked to end.

@@ -16,6 +16,8 @@ mod certificates;
 pub mod cluster;
 pub mod convert;
 pub(crate) mod ensure;
+#[cfg(test)]
+mod facts_tests;
 mod filter;
 mod freshness;
 mod history;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use portwarden_listener::connections::Caller;
 use portwarden_planted::{self as planted, Bug};
+use portwarden_proto::v1::watch_event::Kind;
 use portwarden_proto::{methods, v1};
 use portwarden_server::watch::{
     EventBatch, Group, Hub, SubscribeError, Subscription, WatchEnd, WatchMessage,
@@ -78,55 +79,53 @@ pub(crate) fn watch_event(
     revision: Revision,
     lookup: &dyn Lookup,
 ) -> v1::WatchEvent {
-    let shown = |kind: &str| v1::WatchEvent {
-        r#type: kind.into(),
-        revision: revision.0,
-        ..Default::default()
-    };
-    let of = |kind: &str, allocation: &Allocation, reason: String| v1::WatchEvent {
+    let shown =
+        |kind: Kind| v1::WatchEvent { revision: revision.0, ..v1::WatchEvent::of_kind(kind) };
+    let of = |kind: Kind, allocation: &Allocation, reason: String| v1::WatchEvent {
         allocation: Some(convert::allocation(allocation, lookup)),
         reason,
         ..shown(kind)
     };
-    let of_request = |kind: &str, request: &Request, reason: &str| v1::WatchEvent {
+    let of_request = |kind: Kind, request: &Request, reason: &str| v1::WatchEvent {
         waiting: Some(queue::message(request)),
         reason: reason.into(),
         ..shown(kind)
     };
 
     match event {
-        Event::Allocated(allocation) => of("allocated", allocation, String::new()),
+        Event::Allocated(allocation) => of(Kind::Allocated, allocation, String::new()),
         Event::Changed(allocation) => {
             let kind = match allocation.last_change.as_ref().map(|last| &last.kind) {
-                Some(ChangeKind::Attached) => "attached",
-                Some(ChangeKind::TakenOver) => "taken_over",
-                Some(ChangeKind::Lingered { .. }) => "lingering",
-                Some(ChangeKind::Swapped { .. }) => "swapped",
-                Some(ChangeKind::Confirmed) | None => "confirmed",
+                Some(ChangeKind::Attached) => Kind::Attached,
+                Some(ChangeKind::TakenOver) => Kind::TakenOver,
+                Some(ChangeKind::Lingered { .. }) => Kind::Lingering,
+                Some(ChangeKind::Swapped { .. }) => Kind::Swapped,
+                Some(ChangeKind::Confirmed) | None => Kind::Confirmed,
             };
             of(kind, allocation, allocation.lingering_reason().unwrap_or_default().into())
         }
         Event::Draining(allocation) => {
             let reason = allocation.draining.as_ref().map(|draining| draining.reason.clone());
-            of("stopping", allocation, reason.unwrap_or_default())
+            of(Kind::Stopping, allocation, reason.unwrap_or_default())
         }
         Event::Stopping(allocation) => {
             let reason = allocation.stop.as_ref().map(|stop| stop.reason.clone());
-            of("stopping", allocation, reason.unwrap_or_default())
+            of(Kind::Stopping, allocation, reason.unwrap_or_default())
         }
         Event::Released { allocation, why } => {
             let kind = match why {
-                ReleaseReason::Reclaimed { .. } => "reclaimed",
-                ReleaseReason::ByHolder | ReleaseReason::Forced { .. } => "released",
+                ReleaseReason::Reclaimed { .. } => Kind::Reclaimed,
+                ReleaseReason::ByHolder | ReleaseReason::Forced { .. } => Kind::Released,
             };
-            of(kind, allocation, why.to_string())
+            let allocation = Some(convert::ended_allocation(allocation, lookup));
+            v1::WatchEvent { allocation, reason: why.to_string(), ..shown(kind) }
         }
-        Event::Loopback(allocation) => of("loopback", allocation, String::new()),
-        Event::Overdue(allocation) => of("overdue", allocation, String::new()),
-        Event::SeenOpen(allocation) => of("seen_open", allocation, String::new()),
-        Event::Updated(allocation) => of("updated", allocation, String::new()),
-        Event::Tick(now) => v1::WatchEvent { clock_ms: now.0, ..shown("tick") },
-        Event::Queued(request) => of_request("queued", request, ""),
+        Event::Loopback(allocation) => of(Kind::Loopback, allocation, String::new()),
+        Event::Overdue(allocation) => of(Kind::Overdue, allocation, String::new()),
+        Event::SeenOpen(allocation) => of(Kind::SeenOpen, allocation, String::new()),
+        Event::Updated(allocation) => of(Kind::Updated, allocation, String::new()),
+        Event::Tick(now) => v1::WatchEvent { clock_ms: now.0, ..shown(Kind::Tick) },
+        Event::Queued(request) => of_request(Kind::Queued, request, ""),
         Event::RequestChanged(request) => {
             let status = match request.status {
                 table::Status::Waiting => "waiting",
@@ -134,49 +133,54 @@ pub(crate) fn watch_event(
                 table::Status::AwaitsPredecessor => "awaits its predecessor",
                 table::Status::Reserved(_) => "reserved",
             };
-            of_request("queue_changed", request, status)
+            of_request(Kind::QueueChanged, request, status)
         }
         Event::Dequeued { request, why: Departure::Stopped { reason } } if !reason.is_empty() => {
-            of_request("dequeued", request, &format!("stopped: {reason}"))
+            of_request(Kind::Dequeued, request, &format!("stopped: {reason}"))
         }
-        Event::Dequeued { request, why } => of_request("dequeued", request, why.name()),
-        Event::UidFenced(name) => v1::WatchEvent { reason: name.to_string(), ..shown("cancelled") },
+        Event::Dequeued { request, why } => of_request(Kind::Dequeued, request, why.name()),
+        Event::UidFenced(name) => {
+            v1::WatchEvent { reason: name.to_string(), ..shown(Kind::Cancelled) }
+        }
         Event::Quota(owner) => {
             let reason = owner.as_ref().map_or("default".into(), ToString::to_string);
-            v1::WatchEvent { reason, ..shown("quota") }
+            v1::WatchEvent { reason, ..shown(Kind::Quota) }
         }
         Event::Worker(worker) => {
-            v1::WatchEvent { worker: Some(convert::worker(worker)), ..shown("worker") }
+            v1::WatchEvent { worker: Some(convert::worker(worker)), ..shown(Kind::Worker) }
         }
         Event::WorkerRemoved(name) => {
             let worker = v1::Worker { name: name.to_string(), ..Default::default() };
-            v1::WatchEvent { worker: Some(worker), ..shown("worker_removed") }
+            v1::WatchEvent { worker: Some(worker), ..shown(Kind::WorkerRemoved) }
         }
-        Event::LeaseGranted(lease) => {
-            v1::WatchEvent { lease: Some(convert::lease_message(lease)), ..shown("lease_granted") }
-        }
+        Event::LeaseGranted(lease) => v1::WatchEvent {
+            lease: Some(convert::lease_message(lease)),
+            ..shown(Kind::LeaseGranted)
+        },
         Event::AccessToken { name, revoked } => {
-            let kind = if *revoked { "token_revoked" } else { "token_created" };
+            let kind = if *revoked { Kind::TokenRevoked } else { Kind::TokenCreated };
             v1::WatchEvent { reason: name.to_string(), ..shown(kind) }
         }
         Event::CertificatesRecorded(record) => {
             let v1::Certificate { name, role, host, .. } = super::certificates::message(record);
             v1::WatchEvent {
                 reason: format!("{name}, a {role} at {host}"),
-                ..shown("certificates_recorded")
+                ..shown(Kind::CertificatesRecorded)
             }
         }
         Event::CertificatesRevoked(name) => {
-            v1::WatchEvent { reason: name.to_string(), ..shown("certificates_revoked") }
+            v1::WatchEvent { reason: name.to_string(), ..shown(Kind::CertificatesRevoked) }
         }
         Event::FeatureLevel(level) => {
-            v1::WatchEvent { reason: format!("level {level}"), ..shown("feature_level") }
+            v1::WatchEvent { reason: format!("level {level}"), ..shown(Kind::FeatureLevel) }
         }
-        Event::Sizing(sizing) => v1::WatchEvent { reason: sizing.to_string(), ..shown("sizing") },
+        Event::Sizing(sizing) => {
+            v1::WatchEvent { reason: sizing.to_string(), ..shown(Kind::Sizing) }
+        }
         Event::LeaseEnded { lease, expired } => v1::WatchEvent {
             lease: Some(convert::lease_message(lease)),
             reason: if *expired { "expired" } else { "revoked" }.into(),
-            ..shown("lease_ended")
+            ..shown(Kind::LeaseEnded)
         },
     }
 }
