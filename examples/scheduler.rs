@@ -12,6 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail};
 use portwarden_client::v1::Allocation;
+use portwarden_client::v1::allocation::State;
 use portwarden_client::{
     Claim, Client, ClientError, Gpus, Keeper, Options, Policy, Progress, Readiness, Reason,
     StartAttempt, WaitError, Waiter, v1,
@@ -170,7 +171,7 @@ async fn tend(client: &Client, lease: u64, held: &Allocation, slots: &[String]) 
 /// Confirms a server of this replica that has become ready, stops one that takes too long for
 /// that, and releases one that has ended.
 async fn supervise(client: &Client, held: &Allocation) -> Result<()> {
-    let was_ready = held.confirmed && !held.is_starting();
+    let was_ready = held.state() != State::Starting;
     let health = send(held, "GET").await;
     let age = UNIX_EPOCH.elapsed()?.saturating_sub(Duration::from_millis(held.granted_at_ms));
     if !was_ready && age > START_TIMEOUT && !matches!(health, Ok(Health::Ready(_))) {
@@ -184,7 +185,7 @@ async fn supervise(client: &Client, held: &Allocation) -> Result<()> {
             client.release_may_run(held).await?;
             println!("{} has ended", held.name);
         }
-        Health::Ready(process) if !was_ready || held.unhealthy.is_some() => {
+        Health::Ready(process) if held.state() != State::Active => {
             // The replica that has started the server may have died before it named the process.
             // If it was only slow, its late `Starting` has marked a server that is ready.
             client.confirm_as(held, Some(process), Readiness::Ready).await?;

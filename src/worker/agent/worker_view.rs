@@ -19,6 +19,7 @@ use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Listing};
 use portwarden_enforce::{AllocationKey, Enforcer, USER_LABEL};
 use portwarden_proto::v1::stop::Cause;
+use portwarden_proto::v1::watch_event::Kind;
 use portwarden_proto::{PRIVATE_LABEL, v1};
 use portwarden_util::RepeatedWarning;
 use tokio::sync::watch;
@@ -96,11 +97,11 @@ impl WorkerView {
 
     /// Returns the allocation of the event, and whether it has ended.
     fn apply(&mut self, mut event: v1::WatchEvent) -> Option<(Arc<v1::Allocation>, bool)> {
-        let has_ended = matches!(event.r#type.as_str(), "released" | "reclaimed");
         let changed = event.allocation.take();
         apply_event(&mut self.worker, event);
 
         let (name, held) = entry(changed?);
+        let has_ended = held.has_ended();
         let cause = held.stop.as_ref().map(v1::Stop::cause);
         if !has_ended && matches!(cause, Some(Cause::Released | Cause::Forced)) {
             self.last_release = held.version;
@@ -200,8 +201,9 @@ async fn follow_from_listing(
 /// The record may have been fetched after this event happened; then the event is older than the
 /// record.
 fn apply_event(worker: &mut Option<v1::Worker>, event: v1::WatchEvent) {
+    let kind = event.kind();
     let Some(changed) = event.worker else { return };
-    if event.r#type == "worker_removed" {
+    if kind == Kind::WorkerRemoved {
         *worker = None;
     } else if changed.version >= worker.as_ref().map_or(0, |known| known.version) {
         *worker = Some(changed);
@@ -210,35 +212,37 @@ fn apply_event(worker: &mut Option<v1::Worker>, event: v1::WatchEvent) {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_proto::v1::allocation::State;
+
     use super::*;
 
     #[test]
     fn older_event_does_not_replace_a_newer_record() {
         let mut known = Some(v1::Worker { name: "w".into(), version: 9, ..Default::default() });
-        let mut changed = |kind: &str, version| {
+        let mut changed = |kind, version| {
             let worker = Some(v1::Worker { name: "w".into(), version, ..Default::default() });
-            let event = v1::WatchEvent { r#type: kind.into(), worker, ..Default::default() };
+            let event = v1::WatchEvent { worker, ..v1::WatchEvent::of_kind(kind) };
             apply_event(&mut known, event);
             known.as_ref().map(|worker| worker.version)
         };
-        assert_eq!(changed("worker", 7), Some(9));
-        assert_eq!(changed("worker", 10), Some(10));
-        assert_eq!(changed("worker_removed", 0), None);
+        assert_eq!(changed(Kind::Worker, 7), Some(9));
+        assert_eq!(changed(Kind::Worker, 10), Some(10));
+        assert_eq!(changed(Kind::WorkerRemoved, 0), None);
     }
 
     #[test]
     fn change_copies_no_other_allocation_and_stores_no_unused_label() {
-        let event = |kind: &str, name: &str| {
+        let event = |state: State, name: &str| {
             let labels = [PRIVATE_LABEL, "large"].map(|key| (key.into(), "true".into())).into();
-            let allocation =
-                Some(v1::Allocation { name: name.into(), labels, ..Default::default() });
-            v1::WatchEvent { r#type: kind.into(), allocation, ..Default::default() }
+            let mut held = v1::Allocation { name: name.into(), labels, ..Default::default() };
+            held.set_state(state);
+            v1::WatchEvent { allocation: Some(held), ..Default::default() }
         };
         let mut view = WorkerView::default();
-        view.apply(event("allocated", "a"));
+        view.apply(event(State::Starting, "a"));
         let before = view.snapshot();
-        view.apply(event("allocated", "b"));
-        view.apply(event("released", "b"));
+        view.apply(event(State::Starting, "b"));
+        view.apply(event(State::Ended, "b"));
         assert_eq!(view, before);
         let held = &view.allocations["a"];
         assert!(Arc::ptr_eq(held, &before.allocations["a"]));

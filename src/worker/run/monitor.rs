@@ -108,12 +108,10 @@ impl Monitor {
         let reason_in = |event: &v1::WatchEvent| {
             let found = event.allocation.as_ref().filter(|found| self.is_own(found))?;
             self.deadlines.observe(found);
-            match event.r#type.as_str() {
-                "released" | "reclaimed" => {
-                    Some(RunError::Gone(format!("{} was {}", found.name, event.reason)))
-                }
-                _ => stop_reason(&self.held, found),
+            if found.has_ended() {
+                return Some(RunError::Gone(format!("{} was {}", found.name, event.reason)));
             }
+            stop_reason(&self.held, found)
         };
         loop {
             if let Some(reason) = watch.next().await?.events.iter().find_map(reason_in) {

@@ -28,6 +28,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use portwarden_client::{Client, Filter, Follow, FollowUpdate};
 use portwarden_proto::v1;
+use portwarden_proto::v1::watch_event::Kind;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::backlog::{Backlog, Backlogs};
@@ -81,7 +82,7 @@ fn is_unfinished(backlog: &Backlog) -> bool {
 /// Waits for an event that can need a step, and discards those that follow it.
 async fn wait_for_event(events: &mut Follow) -> Result {
     let is_progress_of_run = |event: &v1::WatchEvent| {
-        matches!(&*event.r#type, "attached" | "confirmed")
+        matches!(event.kind(), Kind::Attached | Kind::Confirmed)
             && event.allocation.as_ref().is_some_and(|held| held.lease != 0)
     };
     while let FollowUpdate::WatchUpdate(update) = events.next().await?
