@@ -38,6 +38,7 @@ pub fn same_holdings(a: &[Value], b: &[Value]) {
             let mut a = a.clone();
             let fields = a.as_object_mut().expect("an object");
             fields.remove("token");
+            fields.remove("first_token");
             fields.remove("version");
             a
         };

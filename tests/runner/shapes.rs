@@ -47,7 +47,7 @@ pub fn assert_shape(value: &Value, shape: &Value, at: &str) {
 
 /// The shape of an allocation.
 pub fn allocation() -> Value {
-    json!({
+    let mut shape = json!({
         "name": "string", "uid": "string", "worker": "string", "address": "string",
         "ports": [{"name": "string?", "range": "string", "number": "number"}],
         "gpus": [{
@@ -63,7 +63,15 @@ pub fn allocation() -> Value {
         "slot": "string?", "worker_lost": "bool", "uncollected": "bool", "unhealthy": "object?",
         "confirm_within_ms": "number", "swaps": "number", "cpus": "number",
         "memory_bytes": "number",
-    })
+    });
+    // One object with all fields would exceed the recursion limit of `json!`.
+    let mut more = json!({
+        "first_token": "number", "loopback_ports": ["number"],
+        "holder": "object?", "runner": "object?", "supervised": "bool", "lease_ended": "bool",
+        "confirmed": "bool", "state": "string", "fills_slot": "bool", "discovery": "string",
+    });
+    shape.as_object_mut().unwrap().append(more.as_object_mut().unwrap());
+    shape
 }
 
 /// The shape of a worker.

@@ -15,10 +15,11 @@ use indicatif::{ProgressBar, ProgressStyle};
 use itertools::Itertools as _;
 use portwarden_daemon::terminal::Escaping;
 use portwarden_probes::wall_clock_ms;
-use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
+use portwarden_proto::v1::{self, holder};
 use portwarden_table::{Millis, Sizing};
 use serde::Serialize;
+use serde_json::{Value, json};
 
 pub use crate::layout::Format;
 use crate::layout::Kind::{Elastic, Endpoint, Fixed, Name, Optional, Remark, Wide};
@@ -160,7 +161,12 @@ json_objects! {
         remaining_ms,
         notice: non_empty(&a.notice),
         slot: non_empty(&a.slot),
-        worker_lost, uncollected,
+        worker_lost, uncollected, first_token, loopback_ports,
+        holder: a.holder.as_ref().and_then(holder_json),
+        runner, supervised, lease_ended, confirmed,
+        state: a.state.map(|_| a.state().as_str_name()),
+        fills_slot,
+        discovery: a.discovery.map(|_| a.discovery().as_str_name()),
     }
 
     Stop(s: v1::Stop) {
@@ -220,6 +226,16 @@ json_objects! {
         revision, term, feature_level, sizing, workers, allocations, load, node, members, problems,
         notes,
     }
+}
+
+/// Formats a holder as in the API, such as `{"hold": {}}`.
+fn holder_json(holder: &v1::Holder) -> Option<Value> {
+    Some(match holder.kind.as_ref()? {
+        holder::Kind::Run(requester) => json!({ "run": requester }),
+        holder::Kind::Hold(_) => json!({ "hold": {} }),
+        holder::Kind::Job(job) => json!({ "job": job }),
+        holder::Kind::Handover(_) => json!({ "handover": {} }),
+    })
 }
 
 /// Returns `None`, which is `null` in JSON, for an empty text.
@@ -284,6 +300,7 @@ pub fn allocations<'a>(
         .column(Optional, "CPUS", |a| unless_zero(a.cpus.into()))
         .column(Fixed, "AGE", |a| since(a.granted_at_ms))
         .column(Optional, "LEFT", |a| a.remaining_ms.map(duration).unwrap_or_default())
+        .column(Wide, "STATE", |a| a.state().as_str_name())
         .column(Wide, "PHASE", |a| a.phase().as_str_name())
         .column(Remark, "NOTE", allocation_note)
         .column(Wide, "ADDRESS", |a| &a.address)
@@ -313,11 +330,8 @@ fn allocation_note(a: &v1::Allocation) -> String {
 
 fn unhealthy_text(mark: &v1::Unhealthy) -> String {
     let colon = if mark.reason.is_empty() { "" } else { ": " };
-    format!("{} for {}{colon}{}", health_word(mark), since(mark.at_ms), mark.reason)
-}
-
-fn health_word(mark: &v1::Unhealthy) -> &'static str {
-    if mark.starting { "starting" } else { "unhealthy" }
+    let health = if mark.starting { "starting" } else { "unhealthy" };
+    format!("{health} for {}{colon}{}", since(mark.at_ms), mark.reason)
 }
 
 pub fn labels_text(labels: &BTreeMap<String, String>) -> String {
@@ -352,10 +366,8 @@ pub fn allocation_line(a: &v1::Allocation) -> String {
         [ports_text(&a.ports), gpus_text(&a.gpus), amounts(0, 0, a.cpus.into(), a.memory_bytes)];
     let held = held.into_iter().filter(|text| !text.is_empty()).join(" ");
     let lost = if a.worker_lost { " (LOST)" } else { "" };
-    let health =
-        a.unhealthy.as_ref().map_or(String::new(), |mark| format!(" ({})", health_word(mark)));
-    let phase = a.phase().as_str_name();
-    format!("{phase}{health} on {}{lost}: {held}, token {}", a.worker, a.token)
+    let state = a.state().as_str_name();
+    format!("{state} on {}{lost}: {held}, token {}", a.worker, a.token)
 }
 
 /// Formats Unix time in milliseconds, as `2026-11-25T06:20:00Z`.

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser as _};
 use futures::future::join;
+use itertools::Itertools as _;
 use portwarden_client::{ClientError, Refused, read_token};
 use portwarden_daemon::client_config::ClientConfig;
 use portwarden_grpc::testing::TestNode;
@@ -805,10 +806,12 @@ fn json_of_an_allocation_has_the_documented_fields() {
         reason: "shown to people".into(),
         granted_by: "alice".into(),
         owner: "alice".into(),
+        holder: Some(v1::Holder::HOLD),
+        state: Some(v1::allocation::State::Active.into()),
         ..Default::default()
     };
     let shown = serde_json::to_value(output::Allocation(&allocation)).unwrap();
-    let expected = json!({
+    let mut expected = json!({
         "name": "qwen-0", "uid": "u", "owner": "alice", "worker": "w1", "address": "10.0.0.1",
         "ports": [
             {"name": "http", "range": "service", "number": 40001},
@@ -825,7 +828,32 @@ fn json_of_an_allocation_has_the_documented_fields() {
         "time_ms": null, "remaining_ms": null, "notice": null, "slot": null, "worker_lost": false,
         "uncollected": false, "unhealthy": null,
     });
+    // One object with all fields would exceed the recursion limit of `json!`.
+    let mut more = json!({
+        "first_token": 0, "loopback_ports": [],
+        "holder": {"hold": {}}, "runner": null, "supervised": false, "lease_ended": false,
+        "confirmed": false, "state": "ACTIVE", "fills_slot": null, "discovery": null,
+    });
+    expected.as_object_mut().unwrap().append(more.as_object_mut().unwrap());
     assert_eq!(shown, expected);
+}
+
+#[test]
+fn json_of_an_allocation_has_each_field_of_the_api() {
+    fn fields(value: &serde_json::Value, path: &str) -> Vec<String> {
+        value.pointer(path).unwrap().as_object().unwrap().keys().cloned().sorted().collect()
+    }
+    let allocation = v1::Allocation {
+        ports: vec![v1::Port::default()],
+        gpus: vec![v1::Gpu::default()],
+        stop: Some(v1::Stop::default()),
+        ..Default::default()
+    };
+
+    let (shown, of_api) = (json!(output::Allocation(&allocation)), json!(allocation));
+    for path in ["", "/ports/0", "/gpus/0", "/stop"] {
+        assert_eq!(fields(&shown, path), fields(&of_api, path), "add the field to output.rs");
+    }
 }
 
 #[test]

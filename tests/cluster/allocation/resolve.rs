@@ -32,7 +32,7 @@ fn only_discoverable_instances_are_printed() {
     let other = allocate(&cluster, "ab", "--bound -o json");
     resolve("a").refused(3, "there is no allocation a");
     let own = allocate(&cluster, "a", "-o json");
-    resolve("a").refused(3, "a is RESERVED");
+    resolve("a").refused(3, "a is not ready yet");
     resolve("a --wait --timeout 100ms").refused(6, "within --timeout 100ms");
     let token = cluster.cli(&words("get a -o json")).ok()["token"].to_string();
     cluster.cli(&["confirm", "a", "--token", &token]).ok();

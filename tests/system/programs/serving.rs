@@ -37,7 +37,7 @@ fn allocation_is_confirmed_only_after_the_path_has_responded_with_success() {
     assert_eq!(late.ended(), 6);
     late.wait_for_stderr("/health did not respond with success within 2s");
     assert_eq!(get(&cluster, "b"), None);
-    cluster.line("resolve a").refused(3, "a is RESERVED");
+    cluster.line("resolve a").refused(3, "a is not ready yet");
 
     fs::write(cluster.dir().join("health"), "").expect("a directory");
     wait_until_bound(&cluster, "a");
@@ -96,7 +96,7 @@ fn vllm_24207() {
     let is_unhealthy = || cluster.line("get a").stdout().contains("unhealthy for");
 
     run.wait_for_stderr(": exit code 22");
-    cluster.line("resolve a").refused(3, "a is RESERVED");
+    cluster.line("resolve a").refused(3, "a is not ready yet");
     fs::write(&answer, "").expect("a directory");
     wait_until_bound(&cluster, "a");
 

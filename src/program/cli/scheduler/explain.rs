@@ -54,7 +54,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let mut answer = globals.client()?.explain(args.source.claims()?, read).await?;
     for allocation in &mut answer.allocations {
         // The allocation was not made, so another one may get this token and version.
-        allocation.token = 0;
+        allocation.hide_tokens();
         allocation.version = 0;
     }
     output::print(globals.output, &Explanation(&answer), || text(&answer, globals.output))

@@ -62,6 +62,7 @@ pub struct Args {
 struct Event<'a> {
     revision: u64,
     r#type: &'a str,
+    kind: Option<&'static str>,
     /// Name of the allocation, the request or the worker, or the id of the lease.
     name: String,
     at_ms: u64,
@@ -95,6 +96,7 @@ impl<'a> From<&'a v1::WatchEvent> for Event<'a> {
         Event {
             revision: event.revision,
             r#type,
+            kind: event.kind.map(|_| event.kind().as_str_name()),
             name,
             at_ms: event.at_ms,
             by,
@@ -183,27 +185,28 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_proto::v1::watch_event::Kind;
+
     use super::*;
 
     #[test]
     fn json_event_is_one_line_with_revision_type_and_name() {
         let allocation = v1::Allocation { name: "a".into(), ..Default::default() };
-        let event =
-            |kind: &str| v1::WatchEvent { r#type: kind.into(), revision: 7, ..Default::default() };
+        let event = |kind| v1::WatchEvent { revision: 7, ..v1::WatchEvent::of_kind(kind) };
         let removed = v1::Worker { name: "w".into(), ..Default::default() };
         let lease = v1::Lease { id: 5, ttl_ms: 1_000, ..Default::default() };
         for (event, name, more) in [
             (
-                v1::WatchEvent { allocation: Some(allocation), ..event("allocated") },
+                v1::WatchEvent { allocation: Some(allocation), ..event(Kind::Allocated) },
                 "a",
                 Some("allocation"),
             ),
-            (v1::WatchEvent { worker: Some(removed), ..event("worker_removed") }, "w", None),
+            (v1::WatchEvent { worker: Some(removed), ..event(Kind::WorkerRemoved) }, "w", None),
             (
                 v1::WatchEvent {
                     lease: Some(lease),
                     reason: "expired".into(),
-                    ..event("lease_ended")
+                    ..event(Kind::LeaseEnded)
                 },
                 "5",
                 Some("lease"),
@@ -214,6 +217,7 @@ mod tests {
             let value: serde_json::Value = serde_json::from_str(&line).unwrap();
             assert_eq!(value["revision"], 7);
             assert_eq!(value["type"], event.r#type);
+            assert_eq!(value["kind"], event.r#type.to_uppercase());
             assert_eq!(value["name"], name);
             let others = value.as_object().unwrap().keys();
             let others: Vec<_> = others

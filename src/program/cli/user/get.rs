@@ -128,7 +128,7 @@ async fn print_public(
 }
 
 /// Prints a job or an array of this user. The JSON of a job with an allocation has all fields of
-/// that allocation.
+/// that allocation. A job has its own `state`, so that of the allocation is `allocation_state`.
 async fn print_own(
     name: &str,
     mut submission: Submission,
@@ -156,7 +156,10 @@ async fn print_own(
             attempts.extend(endings.iter().map(ToString::to_string));
         }
     }
-    if let (Value::Object(fields), Value::Object(more)) = (&mut json, json!(details)) {
+    if let (Value::Object(fields), Value::Object(mut more)) = (&mut json, json!(details)) {
+        if let Some(state) = more.remove("state") {
+            fields.insert("allocation_state".into(), state);
+        }
         fields.extend(more);
     }
 

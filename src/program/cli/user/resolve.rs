@@ -17,6 +17,7 @@ use portwarden_client::{Client, ClientError, Filter, Follow};
 use portwarden_daemon::service::stop_signals;
 use portwarden_identity::is_user_name;
 use portwarden_jobs::names::{self, InCluster, Named, User, qualify_for};
+use portwarden_proto::v1::allocation::{Discovery, State};
 use portwarden_proto::{discover, v1};
 use portwarden_table::{InstanceName, PortName, Revision};
 use serde::Serialize;
@@ -202,7 +203,7 @@ impl Query {
             Some(held) if !self.accepts_owner(held) => format!("{name} belongs to {}", held.owner),
             Some(v1::Allocation { stop: Some(stop), .. }) => format!("{name} was {stop}"),
             Some(held) if held.is_private() => format!("{name} is private"),
-            Some(held) if held.is_starting() => format!("{name} is not ready yet"),
+            Some(held) if held.state() == State::Starting => format!("{name} is not ready yet"),
             Some(held) if !held.loopback_ports.is_empty() => {
                 format!(
                     "{name} lacks {port} that listens at {}, and not only on loopback or at \
@@ -210,12 +211,11 @@ impl Query {
                     held.address
                 )
             }
-            Some(held)
-                if held.phase() == v1::Phase::Bound || held.discoverable_port(None).is_some() =>
-            {
+            Some(held) if held.ports.is_empty() || held.discovery() != Discovery::Hidden => {
                 format!("{name} lacks {port}")
             }
-            Some(held) => format!("{name} is {}, and not BOUND", held.phase().as_str_name()),
+            Some(held) if held.is_hold() => format!("{name} is a hold without a ready server"),
+            Some(held) => format!("{name} is in the state {}", held.state().as_str_name()),
         }
     }
 }
