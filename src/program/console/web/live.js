@@ -70,23 +70,23 @@ async function listAndWatch(stopped, onChange) {
   };
   setCurrent();
   for await (const { events = [] } of watch(Math.min(workersAt, allocationsAt) + 1, stopped)) {
-    for (const { type, revision, worker, allocation } of events) {
-      if (worker && Number(revision) > workersAt) applyToWorker(type, worker, Number(revision));
-      if (allocation) applyToAllocation(type, allocation, Number(revision) > allocationsAt);
+    for (const { kind, revision, worker, allocation } of events) {
+      if (worker && Number(revision) > workersAt) applyToWorker(kind, worker, Number(revision));
+      if (allocation) applyToAllocation(kind, allocation, Number(revision) > allocationsAt);
     }
     setCurrent();
   }
 }
 
-function applyToWorker(type, worker, revision) {
-  if (type === "worker_removed") live.workers.delete(worker.name);
+function applyToWorker(kind, worker, revision) {
+  if (kind === "WORKER_REMOVED") live.workers.delete(worker.name);
   else storeWorker(worker, revision);
 }
 
-function applyToAllocation(type, allocation, isNew) {
-  const hasEnded = type === "released" || type === "reclaimed";
+function applyToAllocation(kind, allocation, isNew) {
+  const hasEnded = allocation.state === "ENDED";
   const worker = live.workers.get(allocation.worker);
-  const mayTakeKeptPort = type === "allocated" && worker?.ranges.some(({ closingCount }) => closingCount > 0);
+  const mayTakeKeptPort = kind === "ALLOCATED" && worker?.ranges.some(({ closingCount }) => closingCount > 0);
   if ((hasEnded && worker?.hasAgent) || mayTakeKeptPort) outdated.add(allocation.worker);
   if (!isNew) return;
   if (hasEnded) live.allocations.delete(allocation.name);

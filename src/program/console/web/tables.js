@@ -17,7 +17,7 @@ import {
 } from "./format.js";
 import { ownerLabel, ownerName } from "./owners.js";
 import { href } from "./route.js";
-import { allocationLink, allocationState, badge, recordHref, table, unhealthyAge, workerLink } from "./widgets.js";
+import { allocationLink, badge, recordHref, table, unhealthyAge, workerLink } from "./widgets.js";
 
 const PLACE = {
   Owner: ({ owner }) => ownerLabel(owner),
@@ -41,7 +41,7 @@ export function allocationsTable(allocations) {
   const perRank = (cell) => (row) => row.ranks.map((held) => h("div", cell(held)));
   return table(mergeRanks(allocations).sort(byName), ({ name }) => name, {
     Name: (row) => [allocationLink(row), row.ranks.length > 1 && ` (${row.ranks.length} machines)`],
-    Phase: ({ ranks }) => [[...new Set(ranks.map(allocationState))].map(badge), ranks.map(unhealthyAge)],
+    State: ({ ranks }) => [[...new Set(ranks.map(({ state }) => state))].map(badge), ranks.map(unhealthyAge)],
     Owner: PLACE.Owner,
     Worker: perRank(PLACE.Worker),
     GPUs: perRank(PLACE.GPUs),

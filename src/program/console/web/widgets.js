@@ -8,28 +8,22 @@ import { currentRoute, href, hrefWith, replaceRoute } from "./route.js";
 const ITEMS_SHOWN = 100;
 
 const TONES = {
-  good: ["READY", "BOUND", "leader"],
-  warning: ["CORDONED", "DRAINING", "UNVERIFIED", "LINGERING", "STOPPING", "candidate"],
-  bad: ["LOST", "WORKER LOST", "UNHEALTHY", "unreachable"],
+  good: ["READY", "ACTIVE", "leader"],
+  warning: ["CORDONED", "DRAINING", "UNVERIFIED", "UNKNOWN", "STOPPING", "candidate"],
+  bad: ["LOST", "UNREACHABLE", "UNHEALTHY", "unreachable"],
 };
 
-/** Shows a phase, or the state of a member. */
+/** Shows the phase of a worker, or the state of an allocation or a member. */
 export function badge(state) {
   const tone = Object.keys(TONES).find((tone) => TONES[tone].includes(state));
   return h("span.badge", { class: tone }, state.toLowerCase());
 }
 
-export function allocationState({ phase, stop, unhealthy, workerLost }) {
-  if (workerLost) return "WORKER LOST";
-  if (unhealthy && !stop) return unhealthy.starting ? "STARTING" : "UNHEALTHY";
-  return stop && phase !== "LINGERING" ? "STOPPING" : phase;
-}
-
 /** Completes the badge of an unhealthy allocation with the age of its mark. */
-export const unhealthyAge = (allocation) =>
-  allocationState(allocation) === "UNHEALTHY" && h("small", ` for ${age(allocation.unhealthy.atMs)}`);
+export const unhealthyAge = ({ state, unhealthy }) =>
+  state === "UNHEALTHY" && h("small", ` for ${age(unhealthy.atMs)}`);
 
-export const allocationBadge = (allocation) => badge(allocationState(allocation));
+export const allocationBadge = ({ state }) => badge(state);
 export const workerLink = (name) => h("a", { href: href("worker", { name }) }, name);
 export const allocationLink = ({ name }) => h("a", { href: href("allocation", { name }) }, name);
 /** A name can have several records, which differ in their uid. The time makes the query cheap. */

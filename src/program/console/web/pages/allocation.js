@@ -97,8 +97,7 @@ function current(held, record) {
   return [
     title(held.name, allocationBadge(held), [stopButton(held), stopArrayButton(held)]),
     held.notice && !held.stop && notice("", held.notice),
-    held.unhealthy &&
-      !held.unhealthy.starting &&
+    held.state === "UNHEALTHY" &&
       notice("bad", `Unhealthy for ${age(held.unhealthy.atMs)}: ${held.unhealthy.reason ?? "no reason"}`),
     worker &&
       phaseNote(worker) &&
