@@ -1,4 +1,4 @@
-"""Tests of the rule of service discovery."""
+"""Tests of service discovery, and of the facts that the client derives for a node of 0.7.0."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from portwarden_client import Allocation, discover
+from portwarden_client import Allocation, Event, discover
 from portwarden_client.types import decode
 
 # The Rust rule is tested with the same file.
 SHARED = json.loads((Path(__file__).parents[3] / "src/api/proto/discovery_cases.json").read_text())
-HEALTHY = {**SHARED["server"], "slot": "s", "ports": [{"name": "http", "number": 1}]}
+HEALTHY = SHARED["server"]
 
 
 def server(address: str) -> Allocation:
@@ -36,6 +36,21 @@ def test_port_is_chosen_by_its_name() -> None:
     assert discover(service, "grpc") == []
 
 
-def test_run_keeps_its_slot_on_a_lost_worker() -> None:
-    assert server("lost-supervised").fills_slot
-    assert not server("lost").fills_slot
+@pytest.mark.parametrize(("name", "facts"), SHARED["facts"].items())
+def test_facts_that_an_old_node_omits_are_derived(name: str, facts: list[object]) -> None:
+    held = server(name)
+    assert [held.state, held.fills_slot, held.discovery] == facts
+
+
+def test_facts_of_the_node_take_precedence() -> None:
+    facts = {"state": "STOPPING", "fillsSlot": False, "discovery": "HIDDEN"}
+    held = decode(Allocation, {**HEALTHY, **facts})
+    assert (held.state, held.fills_slot, discover([held])) == ("STOPPING", False, [])
+
+
+@pytest.mark.parametrize("name", ["released", "reclaimed"])
+def test_event_of_an_old_node_shows_the_end(name: str) -> None:
+    event = decode(Event, {"type": name, "allocation": HEALTHY})
+    assert event.kind == name.upper() and event.allocation
+    assert (event.allocation.state, event.allocation.fills_slot) == ("ENDED", False)
+    assert discover([event.allocation]) == []

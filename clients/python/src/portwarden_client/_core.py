@@ -364,7 +364,7 @@ class Core(Generic[E]):
         that is found keeps its holder and its lease, so call `take_over` before you change it.
         Without a uid in the claim, it can have other ports and GPUs, and be in any phase.
 
-        An allocation fills its slot until it ends, is asked to end, or is `out_of_contact`. With a
+        An allocation fills its slot until it ends, is asked to end, or loses contact. With a
         slot, this call also starts the one replacement for an instance on a lost worker. That
         instance is asked to end only when its replacement is confirmed.
 
@@ -719,8 +719,8 @@ class Core(Generic[E]):
         changes = self.watch(listing.revision + 1, worker=held.worker, name_prefix=held.name)
         async with changes:
             async for event in changes:
-                found, has_ended = event.allocation, event.type in ("released", "reclaimed")
-                if found and is_own(found) and (found.must_end or has_ended):
+                found = event.allocation
+                if found and is_own(found) and (found.must_end or found.state == "ENDED"):
                     return found.stop
         return None
 

@@ -1,4 +1,4 @@
-"""The rule of service discovery, as in `src/api/proto/discovery.rs`."""
+"""Service discovery, from the `discovery` that the node states for each allocation."""
 
 from __future__ import annotations
 
@@ -11,30 +11,13 @@ def discover(service: Iterable[Allocation], port: str | None = None) -> list[str
     """Returns `host:port` of each server that should get requests, like `portwarden resolve`.
 
     Pass all allocations of one service, and no others. `port` is the name of a port; the default
-    is the first one. Servers that are `unhealthy` or `out_of_contact` are left out. If no other is
-    left, they all stay, because an empty list would fail every request.
+    is the first one. The result has the `LISTED` servers. Without one, it has those with
+    `FALLBACK`, because an empty list would fail every request.
     """
-    servers = [held for held in service if _may_serve(held) and _is_reachable(held, port)]
-    chosen = [held for held in servers if not _is_doubtful(held)] or servers
+    servers = [held for held in service if _is_reachable(held, port)]
+    listed = [held for held in servers if held.discovery == "LISTED"]
+    chosen = listed or [held for held in servers if held.discovery == "FALLBACK"]
     return [_endpoint(held.address, held.port(port)) for held in chosen]
-
-
-def _may_serve(held: Allocation) -> bool:
-    """Whether the server was ready, and is not known to have ended or to be stopping."""
-    if held.stop is not None or held.labels.get("portwarden/private") == "true":
-        return False
-    if held.unhealthy and held.unhealthy.starting:
-        return False
-
-    # A hold without a lease has no program, unless that is merely cut off with its worker.
-    if "hold" in held.holder and not held.lease:
-        return held.confirmed and held.lease_ended and held.worker_lost
-    return held.phase == "BOUND" or (held.lease_ended and held.confirmed)
-
-
-def _is_doubtful(held: Allocation) -> bool:
-    is_unwatched = held.lease_ended and held.liveness is None
-    return held.unhealthy is not None or held.out_of_contact or is_unwatched
 
 
 def _is_reachable(held: Allocation, port: str | None) -> bool:

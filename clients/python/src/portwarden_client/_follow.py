@@ -60,7 +60,7 @@ class AsyncFollow:
         async for event in watch:
             if event.allocation is not None:
                 has_changed = True
-                if event.type in ("released", "reclaimed"):
+                if event.allocation.state == "ENDED":
                     self._allocations.pop(event.allocation.name, None)
                 else:
                     self._allocations[event.allocation.name] = event.allocation

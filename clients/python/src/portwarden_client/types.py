@@ -14,11 +14,18 @@ from typing import Any, Generic, Literal, NamedTuple, Optional, TypeVar
 
 from ._durations import Duration, to_seconds
 from ._liveness import Stat, local_handle
+from ._missing_facts import complete_allocation, complete_event
 
 T = TypeVar("T")
 
 Phase = Literal["RESERVED", "BOUND", "LINGERING", ""]
 """The phase of an allocation. It is empty only if the cluster has not sent the object."""
+State = Literal[
+    "STARTING", "ACTIVE", "UNHEALTHY", "UNKNOWN", "UNREACHABLE", "STOPPING", "ENDED", ""
+]
+"""The condition of an instance. It is empty only if the cluster has not sent the object."""
+Discovery = Literal["LISTED", "FALLBACK", "HIDDEN", ""]
+"""Whether an instance should get requests: yes, only if no other is `LISTED`, or no."""
 WorkerPhase = Literal["READY", "CORDONED", "DRAINING", "LOST", "UNVERIFIED", ""]
 """The phase of a worker. It is empty only if the cluster has not sent the object."""
 
@@ -441,6 +448,12 @@ class Allocation:
     """Set while the instance fails the checks of `run --ready`, or by `set_health`."""
     confirmed: bool = False
     """The allocation is `BOUND`, or was so before it lingered."""
+    state: State = ""
+    """The condition of the instance. It is `ENDED` only in the event that reports the end."""
+    fills_slot: bool = False
+    """The cluster refuses other claims for `slot`, so the instance needs no replacement."""
+    discovery: Discovery = ""
+    """Whether the instance should get requests. `discover` applies it to a whole service."""
 
     @property
     def out_of_contact(self) -> bool:
@@ -451,11 +464,6 @@ class Allocation:
     def must_end(self) -> bool:
         """Whether the instance was asked to end. `stop` has the cause."""
         return self.stop is not None and self.stop.cause != "UNLISTED"
-
-    @property
-    def fills_slot(self) -> bool:
-        """Whether the cluster refuses other claims for the slot of this allocation."""
-        return bool(self.slot) and not self.out_of_contact and not self.must_end
 
     def port(self, name: str | None = None) -> int:
         """Returns the first port with this name, or the first of all ports."""
@@ -687,20 +695,22 @@ class LeaseInfo:
 
 @dataclass(frozen=True)
 class Event:
-    """A change of the cluster. `allocator.proto` lists the types at `WatchEvent`."""
+    """A change of the cluster. `allocator.proto` lists the kinds at `WatchEvent`."""
 
     type: str = ""
-    """The kind of the change, such as `allocated`, `confirmed`, `stopping` or `released`."""
+    """`kind` in lower case."""
     revision: int = 0
     allocation: Optional[Allocation] = None
-    """The allocation after the change; for `released` and `reclaimed`, before it."""
+    """The allocation after the change. For `RELEASED` and `RECLAIMED`, its state is `ENDED`."""
     worker: Optional[Worker] = None
     lease: Optional[LeaseInfo] = None
     waiting: Optional[WaitingRequest] = None
-    """The request, for `queued`, `queue_changed` and `dequeued`."""
+    """The request, for `QUEUED`, `QUEUE_CHANGED` and `DEQUEUED`."""
     reason: str = ""
     by: str = ""
     at_ms: int = 0
+    kind: str = ""
+    """The kind of the change, such as `ALLOCATED`, `CONFIRMED`, `STOPPING` or `RELEASED`."""
 
 
 @dataclass(frozen=True)
@@ -885,6 +895,11 @@ class Listing(list[T]):
 
 def decode(cls: type[T], message: Mapping[str, Any]) -> T:
     """Converts a message in protobuf JSON to a data class. Unknown fields are ignored."""
+    if cls is Allocation:
+        message = complete_allocation(message)
+    elif cls is Event:
+        message = complete_event(message)
+
     values = {}
     for name, key, convert in _fields(typing.cast(Any, cls)):
         value = message.get(key)
