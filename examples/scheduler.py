@@ -108,9 +108,9 @@ def answers(held: Allocation) -> bool:
 
 
 def is_healthy(held: Allocation) -> bool:
-    if held.phase == "LINGERING":  # its `run` has stopped checking it
+    if held.state in ("UNKNOWN", "UNREACHABLE"):  # no `run` reports its health
         return answers(held)
-    return held.phase == "BOUND" and not held.unhealthy
+    return held.state == "ACTIVE"
 
 
 class Memory:
@@ -128,13 +128,13 @@ class Memory:
     def observe(self, service: Service, servers: list[Allocation]) -> None:
         now = time.monotonic()
         health = {(held.name, is_healthy(held)) for held in servers}
-        ready = frozenset(held.name for held in servers if held.phase != "RESERVED")
+        ready = frozenset(held.name for held in servers if held.state != "STARTING")
         self.since = {fact: self.since.get(fact, now) for fact in [*health, ready]}
         lasting = {fact for fact, at in self.since.items() if now - at >= service.stable_seconds}
         self.stable = {name for name, _ in health & lasting}
         self.is_calm = ready in lasting
 
-        self.starts |= {held.name: held for held in servers if held.phase == "RESERVED"}
+        self.starts |= {held.name: held for held in servers if held.state == "STARTING"}
         for name, held in list(self.starts.items()):
             if (name, True) in lasting or not service.wants(held):
                 del self.starts[name]
@@ -163,8 +163,9 @@ class Wait(Exception):
 
 def to_heal(service: Service, servers: list[Allocation], memory: Memory) -> list[Allocation]:
     """Returns the servers that do not serve, and should be stopped now."""
-    loading = [held for held in servers if held.phase == "RESERVED"]
-    unhealthy = [held for held in servers if held not in loading and not is_healthy(held)]
+    loading = [held for held in servers if held.state == "STARTING"]
+    suspects = [held for held in servers if held.state in ("UNHEALTHY", "UNKNOWN")]
+    unhealthy = [held for held in suspects if not is_healthy(held)]
     broken = [held for held in unhealthy if held.name in memory.stable]
     proven = [held for held in servers if held.name in memory.stable and is_healthy(held)]
 
@@ -232,13 +233,13 @@ def reconcile(pw: Client, service: Service, memory: Memory) -> None:
     requests, found = pw.queue(**filters), pw.allocations(**filters)
     ours = [held for held in found if held.labels.get("version", "").isdecimal()]
     # The cluster itself stops a server that is out of contact, once its replacement is ready.
-    lost = [held for held in ours if held.out_of_contact and held.slot in service.slots]
-    servers = [held for held in ours if not held.stop and held not in lost]
+    lost = [held for held in ours if held.state == "UNREACHABLE" and held.slot in service.slots]
+    servers = [held for held in ours if held.state != "STOPPING" and held not in lost]
     memory.observe(service, servers)
 
     with reporting_errors("rollout"):
         for held in to_heal(service, servers, memory) or to_retire(service, servers, memory):
-            reason = "unhealthy" if held.unhealthy else "surplus or outdated"
+            reason = "unhealthy" if held.state == "UNHEALTHY" else "surplus or outdated"
             pw.stop(held, reason)
             print(f"stopping {held.name}: {reason}", flush=True)
 

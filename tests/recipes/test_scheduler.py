@@ -10,9 +10,10 @@ from types import SimpleNamespace
 
 import pytest
 from pages import ROOT
-from portwarden_client import Allocation, Claim, NameTaken, NoCapacity, Unhealthy, WaitingRequest
+from portwarden_client import Allocation, Claim, NameTaken, NoCapacity, State, WaitingRequest
 
 STABLE_SECONDS = 60
+STATES: dict[str, State] = {"unhealthy": "UNHEALTHY", "frozen": "UNKNOWN", "lost": "UNREACHABLE"}
 
 
 class Fleet:
@@ -44,9 +45,7 @@ class Fleet:
         for _ in range(seconds):
             self.now += 1
             for held in [held for held in self.servers.values() if self.age(held) >= 3]:
-                mark = Unhealthy() if self.fate(held) == "unhealthy" else None
-                phase = "LINGERING" if self.fate(held) == "frozen" else "BOUND"
-                self.servers[held.name] = replace(held, phase=phase, unhealthy=mark)
+                self.servers[held.name] = replace(held, state=STATES.get(self.fate(held), "ACTIVE"))
                 if self.fate(held) == "crashed":
                     del self.servers[held.name]
             while self.waiting and len(self.servers) < self.capacity:
@@ -57,7 +56,8 @@ class Fleet:
         return self.now - held.granted_at_ms // 1000
 
     def versions(self) -> list[int]:
-        return sorted(version(held) for held in self.servers.values() if held.phase == "BOUND")
+        running = [held for held in self.servers.values() if held.state in ("ACTIVE", "UNHEALTHY")]
+        return sorted(map(version, running))
 
     def allocations(self, **_: str) -> list[Allocation]:
         return [self.servers[name] for name in sorted(self.servers)]
@@ -87,7 +87,8 @@ class Fleet:
             worker=min(allowed, key=[held.worker for held in self.servers.values()].count),
             slot=claim.slot,
             labels=dict(claim.labels),
-            phase="RESERVED",
+            state="STARTING",
+            fills_slot=True,
             granted_at_ms=self.now * 1000,
         )
         self.servers[held.name] = held
@@ -222,7 +223,7 @@ def test_request_accepts_a_worker_with_failed_starts(fleet: Fleet) -> None:
 
 
 def test_surplus_server_on_a_lost_worker_is_stopped(fleet: Fleet) -> None:
-    fleet.servers = {name: replace(held, worker_lost=True) for name, held in fleet.servers.items()}
+    fleet.fate = lambda held: "lost"
     fleet.configure(version=1, count=0)
     fleet.run(1)
     assert not fleet.servers
@@ -257,7 +258,7 @@ def test_newer_and_foreign_versions_are_left_alone(fleet: Fleet) -> None:
 
 def test_adopted_server_without_a_slot_stays_until_the_others_answer(fleet: Fleet) -> None:
     ended = fleet.allocations()[0]
-    fleet.servers["adopted"] = replace(ended, name="adopted", slot="")
+    fleet.servers["adopted"] = replace(ended, name="adopted", slot="", fills_slot=False)
     fleet.fate = lambda held: "silent" if held.name == ended.name else "healthy"
     fleet.run(100)
     assert not fleet.stopped

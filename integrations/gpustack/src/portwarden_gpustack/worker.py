@@ -452,7 +452,7 @@ def _is_settled(mi: Any, held: Allocation | None) -> bool:
     """Whether the model serves, and its allocation shows that."""
     if held is None or mi.state != State.RUNNING:
         return False
-    return held.phase == "BOUND" and not (held.unhealthy or held.must_end)
+    return held.state == "ACTIVE"
 
 
 def find_container(workload: str) -> Container | None:
