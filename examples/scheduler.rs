@@ -187,7 +187,6 @@ async fn supervise(client: &Client, held: &Allocation) -> Result<()> {
         }
         Health::Ready(process) if held.state() != State::Active => {
             // The replica that has started the server may have died before it named the process.
-            // If it was only slow, its late `Starting` has marked a server that is ready.
             client.confirm_as(held, Some(process), Readiness::Ready).await?;
             println!("{} runs at {}", held.name, held.endpoint(&held.ports[0]));
         }

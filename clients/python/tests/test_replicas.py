@@ -84,17 +84,30 @@ def test_loading_server_has_a_handle_and_is_hidden(pw: Client, is_adopted: bool)
         assert pw.confirm(held, ready=True).unhealthy
 
 
-@pytest.mark.parametrize("code", ["failed_precondition", "invalid_argument"])
-def test_older_cluster_adopts_a_loading_server_in_two_steps(node: Fake, code: str) -> None:
-    violations = [{"type": "FEATURE_LEVEL"}] if code == "failed_precondition" else []
-    refusal = problem(code, PreconditionFailure={"violations": violations})
-    node.answers["Allocator/Allocate"].append(refusal)
+def test_repeated_confirmation_does_not_unlist_a_serving_instance(pw: Client) -> None:
+    granted = pw.allocate(WEB)
+    pw.confirm(granted, pid=os.getpid(), ready=False)
+    assert not discover(pw.allocations())
+    pw.confirm(granted, ready=True)
+
+    assert not pw.confirm(granted, pid=os.getpid(), ready=False).unhealthy
+    assert discover(pw.allocations())
+
+
+def test_cluster_that_cannot_record_the_readiness_is_an_error(node: Fake) -> None:
+    violations = [{"type": "FEATURE_LEVEL"}]
+    refusal = problem("failed_precondition", PreconditionFailure={"violations": violations})
 
     with Client(node.url) as pw:
-        held = pw.allocate(LOADING)
-        assert held.unhealthy
-        assert not pw.confirm(held, ready=True).unhealthy
-    assert sum("'ready'" in str(request) for request in node.requests) == 1
+        node.answers["Allocator/Allocate"].append(refusal)
+        with pytest.raises(Refused):
+            pw.allocate(LOADING)
+
+        granted = pw.allocate(WEB)
+        node.answers["Allocator/Confirm"].append(refusal)
+        with pytest.raises(Refused):
+            pw.confirm(granted, ready=False)
+        assert not pw.get("web").confirmed
 
 
 def test_unhealthy_server_leaves_discovery_until_it_recovers(pw: Client) -> None:

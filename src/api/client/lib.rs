@@ -656,14 +656,23 @@ impl Client {
     /// - `FAILED_PRECONDITION` if the token or the ports of the allocation have changed.
     /// - A [common error](Client#common-errors).
     pub async fn confirm(&self, held: &v1::Allocation) -> Result<v1::ConfirmResponse> {
+        self.confirm_held(held, None, None).await
+    }
+
+    async fn confirm_held(
+        &self,
+        held: &v1::Allocation,
+        liveness: Option<v1::Liveness>,
+        ready: Option<bool>,
+    ) -> Result<v1::ConfirmResponse> {
         let v1::Allocation { name, token, lease, ports, .. } = held;
         let deadline = Instant::now() + self.timeout;
         let confirm = |version, uncertain| {
-            let liveness = None;
+            let liveness = liveness.clone();
             let name = name.clone();
             let token = *token;
             let lease = *lease;
-            let request = v1::ConfirmRequest { name, token, version, lease, liveness, ready: None };
+            let request = v1::ConfirmRequest { name, token, version, lease, liveness, ready };
             let client = self.until(deadline);
             let command = Command::Confirm(request);
             async move { client.call_after(methods::CONFIRM, command, uncertain).await }
@@ -686,10 +695,15 @@ impl Client {
             return Err(failed);
         };
 
+        let has_handle = liveness.is_none() || found.liveness == liveness;
+        let has_lease = *lease == 0 || found.lease == *lease;
         match found.phase() {
             _ if found.token != *token || found.ports != *ports => Err(failed),
             v1::Phase::Lingering => confirm(found.version, uncertain).await,
-            v1::Phase::Bound if uncertain.is_some() && (*lease == 0 || found.lease == *lease) => {
+            _ if !has_handle || !has_lease => Err(failed),
+            // The copy may be older than an earlier confirmation. Only the readiness can change.
+            v1::Phase::Bound if ready.is_some() => confirm(found.version, uncertain).await,
+            v1::Phase::Bound if uncertain.is_some() => {
                 Ok(v1::ConfirmResponse { allocation: Some(found), revision })
             }
             _ => Err(failed),

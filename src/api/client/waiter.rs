@@ -95,8 +95,8 @@ impl Keeper {
     /// The waiter chooses missing uids. Without `wait_lease`, it grants a lease of its own and
     /// keeps it alive.
     ///
-    /// A claim with a slot needs feature level 10. Of several replicas that wait for one slot, all
-    /// but one get [`Reason::NameTaken`]. They should try again later, because that one may die.
+    /// Of several replicas that wait for one slot, all but one get [`Reason::NameTaken`]. They
+    /// should try again later, because that one may die.
     pub fn wait_for(&self, request: v1::AllocateRequest) -> Waiter {
         Waiter {
             client: self.client().clone(),

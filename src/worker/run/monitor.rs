@@ -375,7 +375,7 @@ fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
         confirm_within_ms: 0,
         lease: 0,
         known_revision: 0,
-        // This field needs feature level 10. The health check sets its mark again at any level.
+        // The health check sets its own mark again. It would not remove the mark of this field.
         ready: None,
     }
 }

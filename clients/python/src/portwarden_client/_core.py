@@ -74,8 +74,6 @@ SAME_START = {"lease", "confirm_within", "bound", "labels"}
 """For a claim with a uid, `ensure` finds an allocation that differs only in these fields."""
 ANY_START = {"uid", "occupant"}
 """For a claim without a uid, it finds every allocation that has the name or fills the slot."""
-STARTING = "starting"
-"""The reason in the unhealthy mark of an instance that is not ready yet."""
 NAME_SUFFIX_CHARS = 8
 """The name of an instance in a slot ends with this many characters of its uid."""
 
@@ -247,30 +245,7 @@ class Core(Generic[E]):
     async def _allocate(
         self, claims: Sequence[Claim], options: dict[str, Any], deadline: float
     ) -> calls.AllocationsResponse:
-        states_readiness = any(claim.ready is False for claim in claims)
-        send = self._send_adoption if states_readiness else self._send_allocate
-        return await self._request_grant(send, claims, options, deadline)
-
-    async def _send_adoption(
-        self, request: dict[str, Any], deadline: float
-    ) -> calls.AllocationsResponse:
-        """Adopts instances that are not ready. Below feature level 10, it marks them afterwards."""
-        try:
-            return await self._send_allocate(request, deadline)
-        except errors.Refused as refused:
-            # A node of 0.6.0 refuses the unknown field. Any other invalid value is refused again.
-            is_invalid = isinstance(refused, errors.InvalidRequest)
-            if not is_invalid and "FEATURE_LEVEL" not in refused.preconditions:
-                raise
-
-        claims = copy.deepcopy(request["claims"])
-        readiness = [claim.pop("ready", True) for claim in claims]
-        response = await self._send_allocate({**request, "claims": claims}, deadline)
-        allocations = [
-            adopted if is_ready else await self._complete_readiness(adopted, False, deadline)
-            for adopted, is_ready in zip(response.allocations, readiness)
-        ]
-        return replace(response, allocations=allocations)
+        return await self._request_grant(self._send_allocate, claims, options, deadline)
 
     async def _send_allocate(
         self, request: dict[str, Any], deadline: float
@@ -369,11 +344,11 @@ class Core(Generic[E]):
         instance is asked to end only when its replacement is confirmed.
 
         `wait`, `priority`, `preemptible` and `time` are those of `allocate`. To wait, the claim
-        needs a slot and no uid, and the cluster feature level 10. Racing callers share one request,
-        and if its caller dies or gives up, another one joins the queue. The call returns as soon
-        as any allocation fills the slot. A `stop` of the request ends only its sender's call, and
-        the others then submit their claims. So if a claim can become outdated, wait in `allocate`,
-        which raises `NameTaken` for all callers but one.
+        needs a slot and no uid. Racing callers share one request, and if its caller dies or gives
+        up, another one joins the queue. The call returns as soon as any allocation fills the slot.
+        A `stop` of the request ends only its sender's call, and the others then submit their
+        claims. So if a claim can become outdated, wait in `allocate`, which raises `NameTaken` for
+        all callers but one.
 
         A claim with a uid finds only that start of the instance. Replicas may share such a uid, so
         after a lost response `created` is false for all of them.
@@ -402,7 +377,7 @@ class Core(Generic[E]):
         until = time.monotonic() + wait
         while True:
             try:
-                # A claim that fits now needs neither a lease nor feature level 10.
+                # A claim that fits now needs no lease.
                 with contextlib.suppress(errors.NoCapacity, errors.WorkerNotReady):
                     return await self._ensure_now(claim, options)
                 granted = await self._allocate_in_queue([claim], options, until - time.monotonic())
@@ -495,9 +470,9 @@ class Core(Generic[E]):
 
         For a server that loads a model, pass its handle and `ready=False` directly after its start.
         It then stays out of service discovery, without a deadline, until you confirm again with
-        `ready=True`. A first confirmation without `ready` lists the server at once. `ready=False`
-        has no effect if `allocation` is confirmed. With an outdated copy, it can mark a server that
-        is ready, even if the call fails. A further call with `ready=True` removes that mark.
+        `ready=True`. A first confirmation without `ready` lists the server at once. Only the first
+        confirmation can state `ready=False`, so a late or repeated call never unlists a server.
+        `ready=True` does not remove the mark of a failed health check.
 
         Raises `StaleToken` if the allocation has ended: then stop the instance. Raises
         `InvalidRequest` if the handle is from another machine or boot than the worker's agent.
@@ -507,40 +482,18 @@ class Core(Generic[E]):
 
         request = {**_holder(allocation), "lease": str(allocation.lease)}
         handle = liveness._message() if liveness else local_handle(pid, container)
-        deadline = self._caller.deadline()
-        if ready is False and not allocation.confirmed:
-            await self._set_readiness(allocation, False, deadline)
+        if ready is not None:
+            request["ready"] = bool(ready)
 
         if handle is not None:
             request["liveness"] = handle
             # If the call fails, the cluster may have the old handle or the new one.
             self._handles.forget(allocation.name, allocation.token)
-        confirmed = await self._confirm(allocation, request, deadline)
+        confirmed = await self._confirm(allocation, request, self._caller.deadline())
         # The pid of another machine would look like an ended process here.
         if handle is not None and liveness is None:
             self._handles.record(allocation.name, allocation.token, handle)
-
-        # The mark of a failed health check stays.
-        mark = confirmed.unhealthy
-        if ready and mark and (mark.starting or mark.reason == STARTING):
-            return await self._complete_readiness(confirmed, True, deadline)
         return confirmed
-
-    async def _complete_readiness(
-        self, changed: Allocation, is_ready: bool, deadline: float
-    ) -> Allocation:
-        """Sets the readiness after a write, so a failure must not claim that nothing changed."""
-        try:
-            return await self._set_readiness(changed, is_ready, deadline)
-        except errors.Unavailable as error:
-            why = f"{changed.name} is confirmed, but its readiness is not recorded: {error}"
-            raise errors.OutcomeUnknown(why) from error
-
-    async def _set_readiness(self, held: Allocation, is_ready: bool, deadline: float) -> Allocation:
-        """Uses `SetHealth`, because the API's field `ready` needs feature level 10."""
-        mark = {} if is_ready else {"unhealthy": True, "reason": STARTING}
-        response = await self._caller.call(calls.SET_HEALTH, {**_target(held), **mark}, deadline)
-        return response.allocation
 
     async def _confirm(
         self, allocation: Allocation, request: dict[str, Any], deadline: float
@@ -564,16 +517,18 @@ class Core(Generic[E]):
 
         found = response.allocation
         if (found.token, found.ports) == (allocation.token, allocation.ports):
-            if found.phase == "LINGERING":
-                request["version"] = str(found.version)
-                response = await self._caller.call(calls.CONFIRM, request, deadline, unknown)
-                return response.allocation
-
             # An earlier confirmation, with another handle, may have made the allocation BOUND.
             handle = request.get("liveness")
             has_handle = handle is None or decode(Liveness, handle) == found.liveness
             has_lease = allocation.lease in (0, found.lease)
-            if unknown and found.phase == "BOUND" and has_handle and has_lease:
+            is_confirmed = found.phase == "BOUND" and has_handle and has_lease
+
+            # The readiness may still be missing, also if the copy is older than that confirmation.
+            if found.phase == "LINGERING" or (is_confirmed and "ready" in request):
+                request["version"] = str(found.version)
+                response = await self._caller.call(calls.CONFIRM, request, deadline, unknown)
+                return response.allocation
+            if unknown and is_confirmed:
                 return found
         raise failure
 

@@ -189,8 +189,7 @@ class Claim:
     """Leaves the instance to `portwarden run NAME --grant TOKEN`, which the caller starts on the
     granted worker within a minute. The claim cannot have `lease`, `bound` or `adopt`."""
     ready: bool | None = None
-    """With `adopt`: False hides a server that still loads, until `confirm(ready=True)`. Below
-    feature level 10, it is only marked as unhealthy, so it is listed if no other server is."""
+    """With `adopt`: False hides a server that still loads, until `confirm(ready=True)`."""
 
     def __post_init__(self) -> None:
         check_type("selector", self.selector or "", str, 'a text, such as "zone=a"')

@@ -144,30 +144,44 @@ async fn second_replica_waits_for_a_slot_once_the_first_has_left() {
 }
 
 #[tokio::test]
-async fn server_is_marked_until_it_is_ready_at_each_feature_level() {
-    for level in [9, 10] {
-        let mut state = TestNode::start().await.state();
-        state.feature_level = level;
-        let node = TestNode::restored(&state).await;
-        let client = patient(&node.listen().await);
-        let handle = Some(v1::liveness::Handle::Process(v1::Process { pid: 7, start_ticks: 1 }));
-        let process = v1::Liveness { boot_id: "boot".into(), handle };
+async fn server_is_marked_until_it_is_ready() {
+    let node = TestNode::start().await;
+    let (client, granted, process) = granted_server(&node).await;
 
-        let granted = client.get("a", None).await.unwrap().allocation.unwrap();
-        let confirmed = client.confirm_as(&granted, Some(process.clone()), Readiness::Starting);
-        let confirmed = confirmed.await.unwrap();
-        assert!(confirmed.is_starting());
-        let claim = Claim::new("b").worker("w").ports(Ports::specific(40001));
-        let adopted = client.adopt(claim, process.clone(), Readiness::Starting).await.unwrap();
-        assert_eq!(adopted.unhealthy.as_ref().unwrap().starting, level == 10);
+    let confirmed = client.confirm_as(&granted, Some(process.clone()), Readiness::Starting);
+    let confirmed = confirmed.await.unwrap();
+    let claim = Claim::new("b").worker("w").ports(Ports::specific(40001));
+    let adopted = client.adopt(claim, process.clone(), Readiness::Starting).await.unwrap();
 
-        for held in [confirmed, adopted] {
-            let ready = client.confirm_as(&held, None, Readiness::Ready).await.unwrap();
-            assert_eq!((&ready.unhealthy, ready.liveness.as_ref()), (&None, Some(&process)));
+    for held in [confirmed, adopted] {
+        assert!(held.is_starting());
+        let ready = client.confirm_as(&held, None, Readiness::Ready).await.unwrap();
+        assert_eq!((&ready.unhealthy, ready.liveness.as_ref()), (&None, Some(&process)));
 
-            client.set_health(&held.name, held.token, Some("stuck")).await.unwrap();
-            let stuck = client.confirm_as(&ready, None, Readiness::Ready).await.unwrap();
-            assert_eq!(stuck.unhealthy.unwrap().reason, "stuck");
-        }
+        client.set_health(&held.name, held.token, Some("stuck")).await.unwrap();
+        let stuck = client.confirm_as(&ready, None, Readiness::Ready).await.unwrap();
+        assert_eq!(stuck.unhealthy.unwrap().reason, "stuck");
     }
+}
+
+/// Each call has the copy from the grant, as a replica has that repeats its steps.
+#[tokio::test]
+async fn repeated_confirmation_as_starting_does_not_unlist_a_ready_server() {
+    let node = TestNode::start().await;
+    let (client, granted, process) = granted_server(&node).await;
+    let confirm = |readiness| client.confirm_as(&granted, Some(process.clone()), readiness);
+
+    assert!(confirm(Readiness::Starting).await.unwrap().is_starting());
+    let ready = confirm(Readiness::Ready).await.unwrap();
+    assert_eq!(ready.unhealthy, None);
+
+    assert_eq!(confirm(Readiness::Starting).await.unwrap(), ready);
+}
+
+/// Returns a client, an unconfirmed allocation, and a handle for its process.
+async fn granted_server(node: &TestNode) -> (Client, v1::Allocation, v1::Liveness) {
+    let client = patient(&node.listen().await);
+    let granted = client.get("a", None).await.unwrap().allocation.unwrap();
+    let handle = Some(v1::liveness::Handle::Process(v1::Process { pid: 7, start_ticks: 1 }));
+    (client, granted, v1::Liveness { boot_id: "boot".into(), handle })
 }
