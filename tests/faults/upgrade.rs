@@ -169,7 +169,7 @@ impl ContendedWorker {
         Ok(())
     }
 
-    /// Replaces the server. At feature level 9, the waiting request would get its GPU.
+    /// Replaces the server. Its slot keeps the GPU, although a request waits for it.
     pub async fn restart_server(&mut self) -> Result<(), String> {
         call_until_answered(&mut self.caller, release(&self.server)).await?;
         self.server = allocate(&mut self.caller, server_request("second")).await?;

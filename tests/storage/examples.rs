@@ -181,12 +181,18 @@ pub fn tables() -> Vec<(&'static str, State)> {
     ]
 }
 
+/// The table after a rise to feature level 10, which has used one revision, and these commands.
+fn state_after_rise(commands: &[Command]) -> State {
+    let mut raised = samples::empty_state();
+    raised.revision = Revision(1);
+    samples::state_after(raised, commands)
+}
+
 /// The predecessor of the request has just ended, and the scan for its restart is pending.
 fn with_waiting_slot() -> State {
     let slot = Some(make::instance("web"));
     let server = |name| [Claim { slot: slot.clone(), ..make::claim(name, "w").gpus_alone(1) }];
-    let state = samples::state_of(&[
-        Command::SetFeatureLevel { level: 10 },
+    let state = state_after_rise(&[
         make::register("w", make::spec(&[], &[24])),
         make::grant_lease(10_000),
         make::allocate(&server("web.a")),
@@ -203,8 +209,7 @@ fn with_waiting_slot() -> State {
 fn with_horizon() -> State {
     let job = |name, gpus| [make::claim(name, "w").gpus_alone(gpus)];
     let under = samples::ORIGIN.leader;
-    samples::state_of(&[
-        Command::SetFeatureLevel { level: 10 },
+    state_after_rise(&[
         make::grant_lease(10_000),
         make::register("w", make::spec(&[], &[24, 24])),
         make::allocate(&job("long", 1)),
@@ -219,8 +224,7 @@ fn with_horizon() -> State {
 fn with_vacancy() -> State {
     let slot = Some(make::instance("web"));
     let server = |name| [Claim { slot: slot.clone(), ..make::claim(name, "w").gpus_alone(1) }];
-    let state = samples::state_of(&[
-        Command::SetFeatureLevel { level: 10 },
+    let state = state_after_rise(&[
         make::register("w", make::spec(&[], &[24])),
         make::allocate(&server("web.a")),
         make::release("web.a", Token(3)),

@@ -335,7 +335,10 @@ pub fn empty_state() -> State {
 
 /// The table after these commands.
 pub fn state_of(commands: &[Command]) -> State {
-    let mut state = empty_state();
+    state_after(empty_state(), commands)
+}
+
+pub fn state_after(mut state: State, commands: &[Command]) -> State {
     for command in commands {
         apply(&mut state, &ORIGIN, command);
     }

@@ -186,7 +186,6 @@ def test_upgrade_from_the_baseline(operator: Operator) -> None:
     members = operator.member_ids()
 
     with ledger.no_write_fails("upgrade"):
-        operator.run(CERTIFY_NODES)
         operator.run(*GUIDE["Upgrade"])
 
     assert operator.member_ids() == members
@@ -199,11 +198,8 @@ def install_baseline(operator: Operator) -> None:
     for name in ("server.yaml", "agent.yaml"):
         (HOME / name).write_text(released(f"deploy/kubernetes/{name}"))
 
-    # The guide of that release does not wait for the pods.
-    commands = blocks(released("docs/guides/operations.md").partition("### Kubernetes")[2])[0]
-    nodes, _, agents = commands.replace("deploy/kubernetes/", "").split("\n\n")
-    operator.run(f"{nodes}\nkubectl rollout status statefulset/pw")
-    operator.connected(agents)
+    install = CREATE_CA + CERTIFY_NODES + START_NODES + CONNECT + START_AGENTS
+    operator.run(install.replace("deploy/kubernetes/", ""))
     operator.wait_until_healthy()
 
 

@@ -192,7 +192,8 @@ fn baseline_servers_jobs_and_backups_survive_the_upgrade_of_their_machines() {
         assert_eq!(list_service(machine), service, "{}", scheduler.stdout());
     }
 
-    // From feature level 10, the old service keeps its GPU through a crash, although jobs wait.
+    // At the new feature level, the old service still keeps its GPU through a crash, although jobs
+    // wait.
     let first = &machines[0];
     first.cli("root", &format!("member set-feature-level {FEATURE_LEVEL}")).ok();
     crash_server(&machines, &service[0]);

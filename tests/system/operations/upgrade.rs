@@ -234,8 +234,6 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
             continue;
         }
 
-        assert_new_field_is_not_forwarded(&cluster, old_at);
-
         let mut watch = start_cli(&cluster, &old, &["watch", "-o", "json"]);
         let level = FEATURE_LEVEL.to_string();
         let raise = ["member", "set-feature-level", &level];
@@ -269,23 +267,6 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
     if old_level != FEATURE_LEVEL {
         assert_new_cluster_refuses(&old);
     }
-}
-
-/// An old leader would skip `Claim.ready`, so the new follower itself must refuse the claim.
-fn assert_new_field_is_not_forwarded(cluster: &Cluster, old_at: usize) {
-    cluster.line(&format!("member transfer-leader {}", cluster.nodes[old_at].id)).ok();
-    let follower = cluster.nodes[(old_at + 1) % 3].client();
-    let request = serde_json::json!({"claims": [{
-        "name": "loading", "uid": "1", "worker": "w", "ports": [{"specific": 40_000}],
-        "adopt": {"bootId": "boot", "cgroup": "/loading"}, "ready": false,
-    }]});
-
-    let mut curl = Command::new("curl");
-    curl.args(["-H", "Content-Type: application/json", "-d", &request.to_string()]);
-    let output = curl.arg(format!("{follower}/portwarden.v1.Allocator/Allocate")).output().unwrap();
-
-    let response = String::from_utf8_lossy(&output.stdout);
-    assert!(response.contains("needs feature level 10"), "{response}");
 }
 
 /// Returns the level of a cluster that the program bootstraps alone.

@@ -24,7 +24,7 @@ pub(crate) struct Report {
     pub role: Role,
     /// The leader with which the node has contact. A leader with a majority names itself.
     pub live_leader: Option<NodeId>,
-    /// How long the oldest write to the node's log has waited. Version 0.6.0 does not report it.
+    /// How long the oldest write to the node's log has waited.
     pub disk_wait: Option<Duration>,
     /// The rest of the response.
     pub details: peer::ProbeResponse,

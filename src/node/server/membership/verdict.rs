@@ -28,7 +28,7 @@ pub(super) struct Facts {
     pub is_pending: bool,
     pub responds_to_heartbeats: bool,
     /// How long the member's oldest write has waited for its disk. `None` if it has not reported
-    /// that, which is no failure: version 0.6.0 never does.
+    /// that, which is no failure.
     pub disk_wait: Option<Duration>,
     pub lag_entries: u64,
     /// The leader has written a [test entry](super::assessor), and the member has not stored it.

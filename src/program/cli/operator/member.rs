@@ -98,7 +98,7 @@ until a majority of the remaining voters is back. No data is lost.")]
     TransferLeader(Id),
     /// Enable new features, after all nodes were upgraded
     #[command(after_long_help = "Examples:
-  portwarden member set-feature-level 10
+  portwarden member set-feature-level 11
 
 `portwarden status -o wide` shows the current level. A level cannot be lowered
 again: nodes with an older version can then no longer start or join.")]
