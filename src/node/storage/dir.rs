@@ -28,14 +28,14 @@ use std::sync::{Arc, Mutex};
 
 use portwarden_util::guard;
 
-use super::files::{DirLock, IDENTITY, LOCK, STAGING, open_or_create, sync_dir};
+use super::files::{DirLock, IDENTITY, LOCK, STAGING, open_or_create, replace_file, sync_dir};
 use super::progress::{Progress, SUSPICION};
 use super::proposal::{self, Proposal};
 use super::purge_limit::Coverage;
 use super::succession::{self, REPLACED_IDENTITY};
 #[cfg(any(test, feature = "testing"))]
 use super::testing::SimulatedDisk;
-use super::{LogStore, SnapshotStore, StoreError, open_regular_file, secure_dir};
+use super::{LogStore, SnapshotStore, StoreError, oldest_level, open_regular_file, secure_dir};
 
 const FORMAT: u32 = super::codec::VERSION as u32;
 const CHECKSUM: &str = "crc32 ";
@@ -87,12 +87,14 @@ impl DataDir {
         IdentityFile::parse(&file, &text).ok()?.cluster_id
     }
 
-    /// Checks that this build may use the directory, and changes no file.
+    /// Checks that this build may use the directory. If not, it changes no file.
     ///
     /// # Errors
     ///
     /// - [`StoreError::Replaced`] if it has the data of a replaced cluster.
     /// - [`StoreError::Version`] or [`StoreError::VersionTooOld`] if it has another format version.
+    /// - [`StoreError::RetiredData`] if it has log entries or snapshots of a retired feature level.
+    /// - [`StoreError::Io`] if their level cannot be determined.
     ///
     /// Opening the directory reports all other errors.
     pub fn check_format(path: &Path) -> Result<(), StoreError> {
@@ -103,7 +105,8 @@ impl DataDir {
             Err(error @ (StoreError::Version { .. } | StoreError::VersionTooOld { .. })) => {
                 Err(error)
             }
-            _ => Ok(()),
+            Err(_) => Ok(()),
+            Ok(_) => oldest_level::check(path),
         }
     }
 
@@ -370,6 +373,36 @@ impl DataDir {
         Ok(self.log()?.is_pristine() && self.snapshots()?.newest().is_none())
     }
 
+    /// Returns a feature level below which the directory has no log entry and no snapshot, or
+    /// `None` if it has no data. Without a record, this reads the data and records the result.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if a file operation fails, and the errors of [`LogStore::read`].
+    pub fn oldest_level(&self) -> Result<Option<u32>, StoreError> {
+        if let Some(level) = oldest_level::recorded(&self.path) {
+            return Ok(Some(level));
+        }
+
+        // The log comes first, because a snapshot can replace its entries in the meantime.
+        let in_log = oldest_level::of_log(&self.log()?, &self.path)?;
+        let in_snapshots = oldest_level::of_snapshots(&self.snapshots()?.all())?;
+        let oldest = oldest_level::older(in_log, in_snapshots);
+        if let Some(level) = oldest {
+            self.record_oldest_level(level)?;
+        }
+        Ok(oldest)
+    }
+
+    /// Records that all log entries and snapshots below this feature level are durably removed.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the file cannot be written.
+    pub fn record_oldest_level(&self, level: u32) -> Result<(), StoreError> {
+        oldest_level::record(&self.path, level)
+    }
+
     /// Opens the log. The first call reads and checks all of it.
     ///
     /// # Errors
@@ -522,20 +555,6 @@ impl IdentityFile {
     fn write(&self, dir: &Path) -> Result<(), StoreError> {
         replace_file(dir, IDENTITY, &self.text())
     }
-}
-
-/// Writes a file in the directory, atomically and durably.
-fn replace_file(dir: &Path, name: &str, text: &str) -> Result<(), StoreError> {
-    let temp = dir.join(format!("{name}.tmp"));
-    let file = dir.join(name);
-    let fill = || {
-        let mut out = File::create(&temp)?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()
-    };
-    fill().map_err(StoreError::io(&temp, "cannot be written"))?;
-    fs::rename(&temp, &file).map_err(StoreError::io(&file, "cannot be replaced"))?;
-    sync_dir(dir)
 }
 
 #[cfg(test)]

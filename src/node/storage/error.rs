@@ -13,6 +13,11 @@ const START_ANEW: &str = "to start anew, move the old data directory of every ma
                           without a backup, and record each program that still runs with \
                           `portwarden adopt` (\"Start anew\" in docs/guides/upgrades.md)";
 
+/// The remedy for data of a feature level that this build no longer supports.
+const THROUGH_0_7_0: &str = "with version 0.7.0, run `portwarden member set-feature-level 10`, \
+                             restart each node with `--snapshot-every 10`, make 50 writes, and \
+                             save a new backup (\"From 0.6.0\" in docs/guides/upgrades.md)";
+
 /// A problem with a data directory. Most messages name the affected file, and what the operator can
 /// do.
 #[derive(Debug, thiserror::Error)]
@@ -73,9 +78,16 @@ pub enum StoreError {
     /// build does not have.
     #[error(
         "the data has feature level {found}, this build needs at least {FEATURE_LEVEL_MIN}; \
-         {START_ANEW}"
+         {THROUGH_0_7_0}"
     )]
     FeatureLevelTooOld { found: u32 },
+    /// The cluster may have a supported level by now, but this node could still need older data.
+    #[error(
+        "{} has log entries or snapshots of feature level {found}, this build needs at least \
+         {FEATURE_LEVEL_MIN}, and has changed nothing; {THROUGH_0_7_0}",
+        .path.display()
+    )]
+    RetiredData { path: PathBuf, found: u32 },
     #[error("{}: the log begins after entry {purged}, but {}; the entries in between are lost: \
              remove this node from the cluster and let it join on an empty data directory with a \
              new id",

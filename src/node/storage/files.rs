@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, Write as _};
 use std::path::Path;
 
 use tokio::sync::watch;
@@ -56,6 +56,20 @@ pub(super) fn names_in(dir: &Path) -> Result<Vec<OsString>, StoreError> {
 pub(super) fn sync_dir(dir: &Path) -> Result<(), StoreError> {
     let sync = || File::open(dir)?.sync_all();
     sync().map_err(StoreError::io(dir, "cannot be synced"))
+}
+
+/// Writes a file in the directory, atomically and durably.
+pub(super) fn replace_file(dir: &Path, name: &str, text: &str) -> Result<(), StoreError> {
+    let temp = dir.join(format!("{name}.tmp"));
+    let file = dir.join(name);
+    let fill = || {
+        let mut out = File::create(&temp)?;
+        out.write_all(text.as_bytes())?;
+        out.sync_all()
+    };
+    fill().map_err(StoreError::io(&temp, "cannot be written"))?;
+    fs::rename(&temp, &file).map_err(StoreError::io(&file, "cannot be replaced"))?;
+    sync_dir(dir)
 }
 
 #[cfg(test)]

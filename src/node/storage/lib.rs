@@ -5,6 +5,7 @@
 //! DATA_DIR/identity     node id, incarnation and cluster id              (`dir`)
 //! DATA_DIR/proposal     the new cluster that the node has agreed to      (`proposal`)
 //! DATA_DIR/suspicion    an acknowledgement that the node may have lost   (`progress`)
+//! DATA_DIR/oldest-level the lowest feature level of the data below       (`oldest_level`)
 //! DATA_DIR/log/         a sled database: log entries, vote, committed
 //!                       and purged positions                             (`log`)
 //! DATA_DIR/log/journal  write-ahead journal in front of sled             (`journal`)
@@ -31,7 +32,8 @@
 //!
 //! - No write is acknowledged before it is durable, and a failed sync is never retried.
 //! - No other account can change an open directory, and it contains no link (`ownership`).
-//! - Data of another format version is refused before anything is written to it.
+//! - Data of another format version, or of a retired feature level, is refused before anything is
+//!   written to it.
 //! - The newest good snapshot ends at or after the entry where the log begins, so no entries are
 //!   missing between them.
 //! - This crate does not depend on openraft; `portwarden_raft` implements openraft's traits on top
@@ -57,6 +59,7 @@ mod files;
 mod high_water_mark;
 mod journal;
 mod log;
+mod oldest_level;
 mod ownership;
 mod progress;
 mod proposal;

@@ -206,6 +206,9 @@ enum Op {
     },
     /// Removes all entries up to and including this one.
     Purge(Position),
+    Flush {
+        done: tokio::sync::oneshot::Sender<()>,
+    },
 }
 
 impl LogStore {
@@ -515,6 +518,13 @@ impl LogStore {
         self.send(&mut index, Op::Purge(upto));
     }
 
+    /// Returns once all earlier operations are durable, including purges.
+    pub async fn flush(&self) {
+        let (done, flushed) = tokio::sync::oneshot::channel();
+        self.send(&mut self.index(), Op::Flush { done });
+        self.written(flushed).await;
+    }
+
     fn index(&self) -> MutexGuard<'_, Index> {
         self.shared.state.index()
     }
@@ -651,7 +661,7 @@ struct Round {
     /// Number of the last append in this round.
     append: u64,
     appended: Vec<Done>,
-    /// Completion of votes and truncations.
+    /// Completion of votes, truncations and explicit flushes.
     changed: Vec<tokio::sync::oneshot::Sender<()>>,
     /// A snapshot has replaced the whole log. The new purged position is flushed at once, because
     /// no appended entry will show after a crash that the log continues after this snapshot.
@@ -785,6 +795,7 @@ impl Writer {
                 }
                 self.purging = Some(upto.index);
             }
+            Op::Flush { done } => round.changed.push(done),
         }
     }
 

@@ -16,6 +16,7 @@
 //!   with an error in the log, and the next older one is used.
 //! - The newest two snapshots are kept, and the log reaches back to the older one ([`Coverage`]).
 //! - A snapshot from a peer replaces all existing ones.
+//! - After a rise of the feature level, a copy of the newest snapshot replaces the older one.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -133,6 +134,24 @@ impl SnapshotFile {
             _ => Ok(()),
         })?;
         decoder.finish().map_err(StoreError::codec(&self.0.path))
+    }
+
+    /// Returns the feature level of the table, even if this build does not support it.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`SnapshotFile::check`], and [`StoreError::Damaged`] if the table has no
+    /// header.
+    pub fn feature_level(&self) -> Result<u32, StoreError> {
+        let path = &self.0.path;
+        let mut level = None;
+        self.blocks(|kind, data| {
+            if kind == RECORDS && level.is_none() {
+                level = Some(codec::decode_feature_level(data).map_err(StoreError::codec(path))?);
+            }
+            Ok(())
+        })?;
+        level.ok_or_else(|| StoreError::damaged(path, "its table is missing"))
     }
 
     /// Loads and checks the table like [`SnapshotFile::load`], and keeps it for the next call of
@@ -484,15 +503,54 @@ impl SnapshotStore {
         sync_dir(dir)?;
         let file = SnapshotFile::open(&path, None)?;
 
-        let mut files = self.files();
-        files.retain(|kept| kept.0.path != path);
-        files.push(file.clone());
-        files.sort_by(|a, b| b.0.path.cmp(&a.0.path));
-        let kept = files.len().min(KEEP);
-        let gone = files.split_off(kept);
-        self.update_coverage(&files, false)?;
-        remove(&gone)?;
+        self.add(&mut self.files(), file.clone())?;
         Ok(file)
+    }
+
+    /// Replaces the older snapshot by a copy of the newest one. The log can then be purged up to
+    /// the newest snapshot, and the node still survives the damage of one file.
+    ///
+    /// Afterwards, every snapshot is at least as new as the newest one at the time of the call.
+    ///
+    /// # Errors
+    ///
+    /// - [`StoreError::Io`] if the copy cannot be written, or the older snapshot cannot be deleted.
+    /// - The errors of [`SnapshotFile::read`], because the copy is read back.
+    pub fn replace_older_by_copy(&self) -> Result<(), StoreError> {
+        let dir = &self.shared.dir;
+        let Some(newest) = self.newest() else { return Ok(()) };
+
+        // The name of a copy sorts directly before that of its original. If the original was
+        // damaged, the newest snapshot is itself a copy.
+        let mut path = dir.join(name(newest.head()));
+        if path == newest.path() {
+            path.set_extension(format!("copy.{SUFFIX}"));
+        }
+
+        let temp = self.copy_to_temp(&newest)?;
+        temp.persist(&path).map_err(|e| StoreError::io(&path, "cannot be created")(e.error))?;
+        sync_dir(dir)?;
+        let copy = SnapshotFile::open(&path, None)?;
+
+        let mut files = self.files();
+        if files.iter().any(|file| file.head() == copy.head()) {
+            self.add(&mut files, copy)?;
+        } else {
+            // Later snapshots have replaced the original in the meantime.
+            remove(&[copy])?;
+        }
+        drop(files);
+        sync_dir(dir)
+    }
+
+    /// Adds a stored snapshot, and deletes all but the newest two.
+    fn add(&self, files: &mut Vec<SnapshotFile>, file: SnapshotFile) -> Result<(), StoreError> {
+        files.retain(|kept| kept.0.path != file.0.path);
+        files.push(file);
+        files.sort_by(|a, b| b.0.path.cmp(&a.0.path));
+        let gone = files.split_off(files.len().min(KEEP));
+        self.update_coverage(files, false)?;
+        remove(&gone)
     }
 
     /// Starts to receive a snapshot from a peer.
@@ -518,14 +576,7 @@ impl SnapshotStore {
         let temp = guard(&received.0.temp).take();
         let temp = match temp {
             Some(temp) if temp.parent() == Some(dir) => temp,
-            _ => {
-                let copy = self.temp()?;
-                let mut from = FromStart { file: &received.0.file, offset: 0 };
-                io::copy(&mut from, &mut copy.as_file())
-                    .and_then(|_| copy.as_file().sync_all())
-                    .map_err(StoreError::io(&path, "cannot be written"))?;
-                copy.into_temp_path()
-            }
+            _ => self.copy_to_temp(received)?,
         };
 
         temp.persist(&path).map_err(|e| StoreError::io(&path, "cannot be created")(e.error))?;
@@ -548,6 +599,16 @@ impl SnapshotStore {
     fn update_coverage(&self, files: &[SnapshotFile], installed: bool) -> Result<(), StoreError> {
         let ends = files.iter().map(|file| file.head().last).collect();
         self.shared.coverage.snapshots(ends, installed)
+    }
+
+    /// Copies a snapshot into a temporary file, and syncs that.
+    fn copy_to_temp(&self, source: &SnapshotFile) -> Result<TempPath, StoreError> {
+        let copy = self.temp()?;
+        let mut from = FromStart { file: &source.0.file, offset: 0 };
+        io::copy(&mut from, &mut copy.as_file())
+            .and_then(|_| copy.as_file().sync_all())
+            .map_err(StoreError::io(copy.path(), "cannot be written"))?;
+        Ok(copy.into_temp_path())
     }
 
     /// Creates a temporary file in the directory of the snapshots.
@@ -598,6 +659,29 @@ impl Incoming {
         self.temp.as_file().sync_all().map_err(StoreError::io(&path, "cannot be synced"))?;
         SnapshotFile::open(&path, Some(self.temp.into_temp_path()))
     }
+}
+
+/// Opens the snapshots in a directory that are not damaged. Unlike [`SnapshotStore::open`], this
+/// changes no file.
+pub(super) fn read_intact(dir: &Path) -> Result<Vec<SnapshotFile>, StoreError> {
+    let list = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        list => list.map_err(StoreError::io(dir, "cannot be read"))?,
+    };
+
+    let mut files = Vec::new();
+    for item in list {
+        let path = item.map_err(StoreError::io(dir, "cannot be read"))?.path();
+        if path.extension().is_none_or(|extension| extension != SUFFIX) {
+            continue;
+        }
+        match SnapshotFile::read(&path) {
+            Ok(file) => files.push(file),
+            Err(StoreError::Damaged { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(files)
 }
 
 /// Returns the file name of a snapshot. Names sort in the order of the snapshots. The first number

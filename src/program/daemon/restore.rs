@@ -21,7 +21,7 @@ use portwarden_listener::tls::TlsFiles;
 use portwarden_raft::{Backup, NodeId, RestoreError, Table, predecessor, restore, salvage};
 use portwarden_server::history::{recover_history, restore_history};
 use portwarden_server::{Credentials, backups, wall_clock};
-use portwarden_storage::{DataDir, Staging, replaced_dir, successor_dir};
+use portwarden_storage::{DataDir, Staging, StoreError, replaced_dir, successor_dir};
 use portwarden_table::{Predecessor, State, Worker, WorkerPhase};
 use serde::Serialize;
 
@@ -190,7 +190,10 @@ impl Survivor {
         become_owner(dir)?;
         let id = DataDir::owner(dir).map_err(|error| usage(error.to_string()))?;
         check_not_replaced(dir)?;
-        let data = DataDir::open(dir, id)?;
+        let data = DataDir::open(dir, id).map_err(|error| match error {
+            StoreError::RetiredData { .. } => usage(error.to_string()),
+            error => error.into(),
+        })?;
         let table = salvage(&data)?;
         Ok(Survivor { data, id, table })
     }

@@ -9,12 +9,13 @@ use futures::{Stream, StreamExt as _};
 use openraft::raft::{AppendEntriesRequest, AppendError};
 use portwarden_proto::peer as proto;
 use portwarden_proto::peer::append_response::Result as AppendResult;
-use portwarden_storage::LogStore;
+use portwarden_storage::{LogStore, StoreError};
+use portwarden_table::FEATURE_LEVEL_MIN;
 use tonic::Status;
 
 use crate::convert::{Malformed, read_entry, read_log_id, wire_log_id, wire_vote};
 use crate::peer_client::PeerNetwork;
-use crate::types::{LogId, NodeId, TypeConfig, Vote};
+use crate::types::{Entry, EntryPayload, LogId, NodeId, TypeConfig, Vote};
 
 /// How often an open stream of entries checks whether its sender was removed.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(300);
@@ -79,6 +80,7 @@ pub(super) fn read_append(
             return Err(format!("entry {} does not follow the entry before it", entry.log_id));
         }
         check_entry_leader(&vote, &entry.log_id)?;
+        check_first_level(entry)?;
         next = entry.log_id.index.checked_add(1);
     }
 
@@ -88,6 +90,19 @@ pub(super) fn read_append(
         leader_commit: read_log_id(message.commit)?,
         entries,
     })
+}
+
+/// Refuses a log that begins at a retired feature level, before this node has stored any of it. The
+/// node stays empty, and accepts a snapshot once the leader has dropped these entries.
+fn check_first_level(entry: &Entry) -> Result<(), Malformed> {
+    if entry.log_id.index == 0
+        && let EntryPayload::Membership(first) = &entry.payload
+        && let Some(found) = first.nodes().map(|(_, member)| member.begins_at_level).max()
+        && found < FEATURE_LEVEL_MIN
+    {
+        return Err(StoreError::FeatureLevelTooOld { found }.to_string());
+    }
+    Ok(())
 }
 
 pub(super) fn wire_answer(
@@ -117,13 +132,15 @@ pub(super) fn check_entry_leader(vote: &Vote, entry: &LogId) -> Result<(), Malfo
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use futures::stream;
     use openraft::entry::RaftEntry as _;
     use portwarden_storage::{DataDir, LogRecord, SimulatedDisk};
 
     use super::*;
     use crate::convert::{self, position};
-    use crate::types::{Entry, EntryPayload, LeaderId, LogId};
+    use crate::types::{LeaderId, Member, Membership};
 
     fn at(index: u64) -> LogId {
         LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index }
@@ -148,6 +165,20 @@ mod tests {
         {
             assert!(read(prev, entries).unwrap_err().contains("does not follow"));
         }
+    }
+
+    #[test]
+    fn log_that_begins_at_a_retired_level_is_not_accepted() {
+        let read = |begins_at_level| {
+            let nodes = BTreeMap::from([(1, Member { begins_at_level, ..Member::default() })]);
+            let membership = Membership::new(vec![[1].into()], nodes).unwrap();
+            let first = Entry::new(at(0), EntryPayload::Membership(membership));
+            let entries = vec![convert::wire_entry(&first)];
+            read_append(Vote::new(1, 1), proto::AppendRequest { entries, ..Default::default() })
+        };
+        assert!(read(FEATURE_LEVEL_MIN).is_ok());
+        let error = read(FEATURE_LEVEL_MIN - 1).unwrap_err();
+        assert!(error.contains("--snapshot-every"), "{error}");
     }
 
     #[test]

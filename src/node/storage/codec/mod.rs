@@ -26,7 +26,7 @@ use portwarden_identity::Principal;
 use portwarden_table::{Command, Millis};
 
 pub use self::metadata::{Ballot, Member, MembershipRecord, Position, SnapshotHead};
-pub use self::state::{StateDecoder, encode_state};
+pub use self::state::{StateDecoder, decode_feature_level, encode_state};
 pub use self::value::{CodecError, VERSION};
 use self::value::{Kind, decode, encode};
 

@@ -233,6 +233,21 @@ fn send_turn(
     to.send(Portion { ends_turn: true, ..portion })
 }
 
+/// Returns the feature level of a table from its first block, even if this build does not support
+/// that level.
+///
+/// # Errors
+///
+/// [`CodecError::Version`] if the block has another format version, and [`CodecError::Malformed`]
+/// if it does not begin with a header.
+pub fn decode_feature_level(first_block: &[u8]) -> Result<u32, CodecError> {
+    let kind = Kind::SnapshotRecord;
+    match decode_part(kind, kind.strip_prefix(first_block)?)? {
+        (Record::Header(header), _) => Ok(header.feature_level),
+        _ => Err(kind.malformed("the first record is not the header")),
+    }
+}
+
 /// Decodes the blocks written by [`encode_state`]. They must be passed in the same order.
 #[derive(Debug, Default)]
 pub struct StateDecoder {
