@@ -5,6 +5,7 @@
 
 pub(crate) mod compaction;
 pub(crate) mod last_change;
+pub(crate) mod old_levels;
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
