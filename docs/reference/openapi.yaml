@@ -4689,6 +4689,131 @@ components:
           minimum: 0
           type: integer
           description: 'With `contiguous`: the number of the first port. 0: the cluster chooses it.'
+    Problem:
+      type: object
+      description: Something that needs the attention of an operator. Decide by `kind` and `subject`, because the wording can change.
+      required:
+      - kind
+      - text
+      - advice
+      - concernsTable
+      properties:
+        kind:
+          $ref: '#/components/schemas/Problem.Kind'
+        subject:
+          allOf:
+          - $ref: '#/components/schemas/Problem.Subject'
+          description: 'Missing: the problem concerns no single object, or its kind is unspecified.'
+        text:
+          type: string
+          description: What is wrong, as text for people.
+        advice:
+          type: string
+          description: What to do about it, as text for people. Commands are in backquotes. Empty if the kind is unspecified.
+        concernsTable:
+          type: boolean
+          description: The problem is among `table_problems`, so it does not make the restart of a node unsafe.
+    Problem.Kind:
+      enum:
+      - KIND_UNSPECIFIED
+      - NOT_BOOTSTRAPPED
+      - NO_QUORUM
+      - NO_LEADER
+      - MEMBERSHIP_CHANGING
+      - CHECK_INCOMPLETE
+      - FEATURE_LEVEL_OUTDATED
+      - TWO_CLUSTERS
+      - PREDECESSOR_RUNS
+      - CLUSTER_REPLACED
+      - MEMBER_PENDING
+      - MEMBER_UNREACHABLE
+      - MEMBER_CUT_OFF
+      - MEMBER_NOT_REPLICATING
+      - MEMBER_LAGS
+      - MEMBER_RECOVERING
+      - MEMBER_DATA_OUTDATED
+      - LINK_BLOCKED
+      - CERTIFICATE_REFUSED
+      - CERTIFICATE_FILES_UNUSABLE
+      - DISK_HANGS
+      - DISK_LOW
+      - ALLOCATIONS_REFUSED
+      - WORKER_LOST
+      - WORKER_UNVERIFIED
+      - AGENT_CANNOT_OBSERVE
+      - ENFORCEMENT_GAP
+      - RANGE_FULL
+      - RANGE_NEARLY_FULL
+      - PORT_TAKEN
+      - GPU_QUARANTINED
+      - GPU_IDLE
+      - GPU_FOREIGN_PROCESS
+      - GPU_FINDING
+      - ALLOCATION_LINGERS
+      - ALLOCATION_OVERDUE
+      - ALLOCATION_END_UNPROVEN
+      - REQUEST_WAITS
+      - ACCOUNT_AT_LIMIT
+      type: string
+      description: |-
+        Later versions add kinds. A problem with an unknown kind is still a problem: show its text and its advice.
+
+        - `KIND_UNSPECIFIED`: A member of version 0.7.0 has reported the problem, which has only a text.
+        - `NOT_BOOTSTRAPPED`: The cluster waits for its first members.
+        - `NO_QUORUM`: The node reaches no majority of the voters, and has no sign of a leader.
+        - `NO_LEADER`: The node reaches a majority of the voters, and none of them leads.
+        - `MEMBERSHIP_CHANGING`: A change of the members is in progress.
+        - `CHECK_INCOMPLETE`: The node has found no fault of a member, but lacks some evidence of its health.
+        - `FEATURE_LEVEL_OUTDATED`: The node supports a higher feature level than the cluster has.
+        - `TWO_CLUSTERS`: The nodes belong to two clusters, which may grant the same ports and GPUs.
+        - `PREDECESSOR_RUNS`: A node of a cluster that this one has replaced is still running.
+        - `CLUSTER_REPLACED`: A client reports that another cluster has replaced this one.
+        - `MEMBER_PENDING`: The member was added, and its node has not joined yet.
+        - `MEMBER_UNREACHABLE`: No other member can reach the member. The subject also has the worker of its machine, if that is LOST.
+        - `MEMBER_CUT_OFF`: The node that responds reaches no majority or no leader, although the cluster has a leader.
+        - `MEMBER_NOT_REPLICATING`: The member runs, but does not accept the leader's heartbeats or log entries.
+        - `MEMBER_LAGS`: The member is many log entries behind.
+        - `MEMBER_RECOVERING`: The member has restarted, and has not yet applied all that it had before.
+        - `MEMBER_DATA_OUTDATED`: The member may have started on an old copy of its data directory, and does not vote.
+        - `LINK_BLOCKED`: The member cannot call another one, although both run.
+        - `CERTIFICATE_REFUSED`: Other members refuse the member's certificate for new connections.
+        - `CERTIFICATE_FILES_UNUSABLE`: The member's certificate files have changed, and it cannot use them.
+        - `DISK_HANGS`: A write to the member's log has waited for 5 s or more.
+        - `DISK_LOW`: The member's disk is nearly full.
+        - `ALLOCATIONS_REFUSED`: The cluster refuses new allocations, because disks are nearly full.
+        - `WORKER_LOST`: The agent of the worker does not report.
+        - `WORKER_UNVERIFIED`: Nobody has checked the worker since a restore.
+        - `AGENT_CANNOT_OBSERVE`: The agent reports, but cannot observe its host or a part of it.
+        - `ENFORCEMENT_GAP`: The agent cannot enforce all grants.
+        - `RANGE_FULL`: A range of the worker has no free port.
+        - `RANGE_NEARLY_FULL`: Less than a tenth of a range is free.
+        - `PORT_TAKEN`: Another process uses a port that an allocation holds.
+        - `GPU_QUARANTINED`: A GPU of the worker is quarantined.
+        - `GPU_IDLE`: The allocation leaves a GPU idle for which a request waits.
+        - `GPU_FOREIGN_PROCESS`: A process without a grant uses a GPU that an allocation holds.
+        - `GPU_FINDING`: The agent reports a GPU that the worker's spec lacks, or a process that keeps an ended allocation on its GPU.
+        - `ALLOCATION_LINGERS`: The allocation has been LINGERING for too long.
+        - `ALLOCATION_OVERDUE`: The allocation was asked to end, and has not ended in time.
+        - `ALLOCATION_END_UNPROVEN`: The allocation shows no sign of life, but its agent cannot prove that it has ended.
+        - `REQUEST_WAITS`: A request has waited in the queue for more than 6 hours.
+        - `ACCOUNT_AT_LIMIT`: An ordinary Unix account is at or near one of its limits.
+    Problem.Subject:
+      type: object
+      description: The objects that a problem concerns. For several of one type, such as three full ranges, this has one of them.
+      properties:
+        member:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The id of a member.
+        worker:
+          type: string
+        allocation:
+          type: string
+          description: The name of an allocation, or of a request in the queue.
+        account:
+          type: string
+          description: A Unix account, as in Allocation.granted_by.
     Process:
       type: object
       description: A process. The start time tells it from a later process with the same pid.
@@ -5492,6 +5617,7 @@ components:
       - notes
       - caller
       - callerRole
+      - problemDetails
       properties:
         clusterId:
           type: string
@@ -5513,7 +5639,7 @@ components:
           items:
             type: string
           type: array
-          description: 'Problems that need attention, as text for people. Empty: the cluster is healthy.'
+          description: 'Problems that need attention, each with its advice, as text for people. Empty: the cluster is healthy.'
         node:
           format: uint64
           pattern: ^[0-9]+$
@@ -5568,6 +5694,13 @@ components:
           allOf:
           - $ref: '#/components/schemas/Load'
           description: A summary of the GPUs and of the queue.
+        problemDetails:
+          items:
+            $ref: '#/components/schemas/Problem'
+          type: array
+          description: |-
+            The same problems in the same order, for programs. A node of version 0.7.0 sends none of these, so only an empty
+            `problems` means that the cluster is healthy.
     Stop:
       type: object
       description: The mark of an allocation whose instance was asked to end. It is never removed.

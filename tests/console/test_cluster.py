@@ -197,6 +197,28 @@ def test_ordinary_unix_account_is_shown_as_a_user(
     page.unroute_all(behavior="ignoreErrors")
 
 
+def test_problem_has_the_advice_of_the_node_or_else_only_its_text(page: Page, link: str) -> None:
+    subject = {"worker": "gpu9"}
+    details = {"kind": 9999, "subject": subject, "text": "it is new", "advice": "Run `this`."}
+    problems: dict[str, object] = {"problems": ["it is old"], "problemDetails": [details]}
+
+    def with_problems(route: Route) -> None:
+        status = route.fetch().json()
+        status.pop("problemDetails", None)
+        route.fulfill(json={**status, **problems})
+
+    page.route("**/*Status", with_problems)
+    visit(page, link, "cluster")
+    problem = page.locator(".problems li")
+    expect(problem).to_have_text("it is newRun this. Show")
+    expect(problem.get_by_role("link")).to_have_attribute("href", "#/worker?name=gpu9")
+
+    # A node of version 0.7.0 sends no details.
+    del problems["problemDetails"]
+    expect(problem).to_have_text("it is old")
+    page.unroute_all(behavior="ignoreErrors")
+
+
 def test_reader_gets_no_actions(page: Page, cluster: Cluster, serve: Callable[..., str]) -> None:
     register(cluster, "roles")
     allocate(cluster, "foreign", "roles", "--ports=1")
@@ -274,8 +296,8 @@ def test_console_follows_a_new_leader_and_shows_a_lost_cluster(
     allocate(cluster, "after-the-kill", "failover", "--ports=1", "--timeout=90s")
     expect(page.get_by_role("link", name="after-the-kill")).to_be_visible()
     visit(page, link, "cluster")
-    problem = page.get_by_role("listitem").filter(has_text="is unreachable")
-    expect(problem.filter(has_text="member 1")).to_contain_text("Start the node")
+    expect(page.get_by_role("row").filter(has_text="unreachable")).to_have_count(1)
+    expect(page.locator(".problems p").filter(has_text="member remove 1")).to_be_visible()
 
     cluster.kill(2)
     expect(page.get_by_role("alert")).to_contain_text("No connection to the cluster")

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use portwarden_harness::caller::Endpoints;
 use portwarden_harness::history::{Record, Recorder};
-use portwarden_proto::v1;
+use portwarden_proto::{MemberRole, v1};
 use tokio::time::{Instant, sleep, timeout};
 use v1::cluster_client::ClusterClient;
 
@@ -40,7 +40,7 @@ pub async fn record(recorder: Arc<Recorder>, endpoints: Endpoints) {
 }
 
 fn leads_quorum(status: &v1::StatusResponse) -> bool {
-    let voters = || status.members.iter().filter(|member| member.role == "voter");
-    let reachable = voters().filter(|member| member.state != "unreachable");
+    let voters = || status.members.iter().filter(|member| member.role() == Some(MemberRole::Voter));
+    let reachable = voters().filter(|member| member.is_reachable());
     status.leader == status.node && 2 * reachable.count() > voters().count()
 }

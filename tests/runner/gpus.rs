@@ -38,12 +38,6 @@ pub fn wait_for_gpus(cluster: &Cluster, expected: &Value) {
     wait_for(&format!("the GPUs to be {expected}"), || (gpus(cluster) == *expected).then_some(()));
 }
 
-/// Waits until a problem in the status contains this text.
-pub fn wait_for_problem(cluster: &Cluster, text: &str) {
-    let problems = || cluster.cli(&["status", "-o", "json"]).ok()["problems"].to_string();
-    wait_for(&format!("the problem {text:?}"), || problems().contains(text).then_some(()));
-}
-
 /// Allocates a whole GPU, and returns its UUID.
 pub fn allocate_gpu(cluster: &Cluster, name: &str) -> Value {
     let flags = ["--worker", "w", "--gpus", "1", "--bound", "-o", "json"];

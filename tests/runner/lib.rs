@@ -26,6 +26,7 @@ pub mod mounts;
 pub mod network;
 pub mod node;
 pub mod peer;
+pub mod problems;
 pub mod queue;
 pub mod random;
 pub mod releases;

@@ -16,6 +16,7 @@ use std::time::Duration;
 use portwarden_client::{Client, ClientError};
 use portwarden_harness::workload::HOT;
 use portwarden_proto::v1;
+use portwarden_proto::v1::problem::Kind;
 use portwarden_table::{Allocation, Millis, State, WorkerPhase};
 
 use crate::cluster::Cluster;
@@ -166,8 +167,10 @@ impl Sim {
                 let client = client.clone();
                 async move { client.status().await }
             })?;
-            let is_reported =
-                status.problems.iter().any(|problem| problem.contains("the replaced cluster"));
+            let is_reported = status
+                .problem_details
+                .iter()
+                .any(|problem| problem.kind() == Kind::PredecessorRuns);
             Ok(if is_reported { Vec::new() } else { vec![format!("{:?}", status.problems)] })
         })?;
         for at in 0..self.cluster.nodes.len() {

@@ -16,6 +16,8 @@
 
 use std::time::Duration;
 
+use portwarden_proto::v1;
+use portwarden_proto::v1::problem::Kind;
 use portwarden_server::NodeId;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -180,14 +182,16 @@ impl Sim {
     /// and the remaining nodes serve.
     fn check_lost_voter_stays(&mut self, lost: NodeId) -> Result<(), Failure> {
         let before = self.invariants.members.voters();
-        let is_expected = |problem: &String| {
-            problem.starts_with(&format!("member {lost} at"))
-                && problem.contains("there is no spare")
+        let is_expected = |problem: &v1::Problem| {
+            let member = problem.subject.as_ref().and_then(|subject| subject.member);
+            problem.kind() == Kind::MemberUnreachable
+                && member == Some(lost)
+                && problem.text.contains("there is no spare")
         };
         self.run_until_empty("the status reports the lost voter", FREED_WITHIN, |sim| {
             let client = sim.operator();
             let status = sim.run_as_operator(async move { client.status().await })?;
-            Ok(match status.map(|status| status.problems) {
+            Ok(match status.map(|status| status.problem_details) {
                 Ok(problems) if problems.iter().any(is_expected) => vec![],
                 other => vec![format!("{other:?}")],
             })

@@ -19,6 +19,7 @@ use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
 use portwarden_runner::cluster::{Cluster, connect_client};
 use portwarden_runner::lossy_fs::{Cut, Disk};
+use portwarden_runner::problems::{self, Kind};
 use portwarden_runner::random::number_from_env;
 use portwarden_runner::wait::wait_for;
 use rand::rngs::StdRng;
@@ -377,10 +378,10 @@ fn leader_with_hanging_disk_transfers_leadership() {
         assert!(test.cluster.log(leader).contains("the disk accepts no log entries"));
         // The node still responds to every request, so only `status` shows that the cluster has
         // lost a replica.
-        let problem = format!("the disk of member {} hangs", test.cluster.nodes[leader].id);
+        let id = test.cluster.nodes[leader].id;
         wait_for("status to name the node that accepts no entries", || {
             let status = test.cluster.cli(&["status", "-o", "json"]).ok();
-            status["problems"].to_string().contains(&problem).then_some(())
+            problems::member_has(&status, id, Kind::DiskHangs).then_some(())
         });
         test.disks[leader].resume();
         let waits = |at: usize| test.cluster.metric(at, "portwarden_log_waits_seconds");

@@ -29,7 +29,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (peer, api) =
         descriptors.file.into_iter().partition(|file| file.package() == "portwarden.peer.v1");
     let config = || tonic_prost_build::configure().btree_map(".");
-    config().bytes(".").compile_fds(FileDescriptorSet { file: peer })?;
+    config()
+        .bytes(".")
+        .extern_path(".portwarden.v1", "crate::v1")
+        .compile_fds(FileDescriptorSet { file: peer })?;
 
     // Nodes serve the API for clients through their own list of methods, so it needs no generated
     // server.

@@ -1,5 +1,5 @@
-//! Completes the responses of a node of 0.7.0, which states no facts about allocations and
-//! no kinds of events.
+//! Completes the responses of a node of 0.7.0, which states no facts about allocations, no kinds of
+//! events, and no details of problems.
 //!
 //! Delete this file when clients no longer support that version.
 
@@ -38,6 +38,9 @@ pub fn add_missing_facts(response: &mut dyn Any) {
     }
     if let Some(v1::WatchResponse { events, .. }) = response.downcast_mut() {
         events.iter_mut().for_each(complete_event);
+    }
+    if let Some(status) = response.downcast_mut::<v1::StatusResponse>() {
+        status.fill_in_problem_details();
     }
 }
 

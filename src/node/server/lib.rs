@@ -20,7 +20,7 @@
 //!
 //! | folder | job |
 //! |---|---|
-//! | [`common`] | the settings and the errors |
+//! | [`common`] | the settings, the errors, and the problems of the status |
 //! | [`replica`] | this node's log and table: who leads, and whether the table has recovered |
 //! | [`history`] | records ended allocations, and copies them between the nodes |
 //! | [`requests`] | writes, reads, forwarding, watches and backups |

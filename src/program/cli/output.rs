@@ -224,7 +224,16 @@ json_objects! {
         cluster_id,
         leader: NonZero::new(s.leader),
         revision, term, feature_level, sizing, workers, allocations, load, node, members, problems,
+        problem_details: s.problem_details.iter().map(Problem).collect_vec(),
         notes,
+    }
+
+    Problem(p: v1::Problem) {
+        kind: (p.kind() != v1::problem::Kind::Unspecified).then(|| p.kind().as_str_name()),
+        subject: p.subject.clone().unwrap_or_default(),
+        text,
+        advice: non_empty(&p.advice),
+        concerns_table,
     }
 }
 
@@ -614,11 +623,9 @@ pub fn sizing_text(sizing: Option<&v1::Sizing>) -> String {
 }
 
 pub fn members_table(members: &[v1::Member], format: Format) -> String {
-    let known = |m: &v1::Member, n: u64| match m.state.as_str() {
-        "unreachable" => String::new(),
-        _ => n.to_string(),
-    };
-    let has_spare = members.iter().any(|m| m.spare && !m.pending && m.state != "unreachable");
+    let known =
+        |m: &v1::Member, n: u64| if m.is_reachable() { n.to_string() } else { String::new() };
+    let has_spare = members.iter().any(|m| m.spare && !m.pending && m.is_reachable());
     let replacement = |ms| {
         if has_spare {
             format!("replaced in {}", duration(ms))

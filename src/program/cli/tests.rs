@@ -930,7 +930,6 @@ fn json_of_the_status_has_the_documented_fields() {
         leader: 1,
         revision: 4,
         members: vec![member],
-        problems: vec!["p".into()],
         notes: vec!["n".into()],
         node: 1,
         term: 2,
@@ -941,13 +940,32 @@ fn json_of_the_status_has_the_documented_fields() {
         load: Some(v1::Load { gpus: 8, free_gpus: 3, waiting: 2 }),
         ..Default::default()
     };
+    let hangs = v1::Problem {
+        kind: v1::problem::Kind::DiskHangs.into(),
+        subject: Some(v1::problem::Subject { member: Some(1), ..Default::default() }),
+        text: "p".into(),
+        advice: "A.".into(),
+        concerns_table: false,
+    };
+    status.set_problems(vec![hangs, v1::Problem { text: "old".into(), ..Default::default() }]);
+    let subject = |member: Option<u64>| {
+        json!({
+            "member": member, "worker": null, "allocation": null, "account": null,
+        })
+    };
     let shown = serde_json::to_value(output::Status(&status)).unwrap();
     let expected = json!({
         "cluster_id": "c", "leader": 1, "revision": 4,
         "members": [{"id": 1, "name": "gpu1", "role": "voter", "state": "leader", "endpoint": "a:1",
                      "applied": 5, "lag": 0, "peer_endpoint": "a:2", "version": "0.1.0",
                      "pending": false, "spare": false, "replaced_in_ms": 7}],
-        "problems": ["p"], "notes": ["n"],
+        "problems": ["p. A.", "old"], "notes": ["n"],
+        "problem_details": [
+            {"kind": "DISK_HANGS", "subject": subject(Some(1)), "text": "p", "advice": "A.",
+             "concerns_table": false},
+            {"kind": null, "subject": subject(None), "text": "old", "advice": null,
+             "concerns_table": false},
+        ],
         "term": 2, "feature_level": 1, "sizing": {"voters": 3, "replace_after_ms": 0},
         "workers": 3, "allocations": 6, "node": 1,
         "load": {"gpus": 8, "free_gpus": 3, "waiting": 2},
@@ -1020,7 +1038,7 @@ fn tables_for_operators_fit_into_100_columns() {
 fn replacement_of_a_voter_is_announced_only_with_a_spare() {
     let members = json!([
         {"id": 1, "state": "unreachable", "replaced_in_ms": 550_000},
-        {"id": 2, "state": "learner", "spare": true},
+        {"id": 2, "state": "follower", "spare": true},
     ]);
     let members: Vec<_> = serde_json::from_value(members).unwrap();
     assert!(output::members_table(&members, Format::Wide).contains("replaced in 9m10s"));

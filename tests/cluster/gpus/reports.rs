@@ -5,7 +5,8 @@ use std::process::Command;
 
 use portwarden_probes::stand_in::StandIn;
 use portwarden_runner::cli::binary;
-use portwarden_runner::gpus::{allocate_gpu, cluster_with_gpus, wait_for_gpus, wait_for_problem};
+use portwarden_runner::gpus::{allocate_gpu, cluster_with_gpus, wait_for_gpus};
+use portwarden_runner::problems::{Kind, wait_for_problem};
 use portwarden_runner::spawned::Spawned;
 use portwarden_runner::wait::wait_for;
 use serde_json::json;
@@ -35,7 +36,7 @@ fn gpu_is_not_offered_whole_while_its_mig_mode_is_unknown() {
     library.shows("mig GPU-a\nerror mig_mode 999\nslice MIG-1 4096 0\n");
     wait_for_gpus(&cluster, &json!([[16, "MIG-1", true]]));
     assert_eq!(cluster.cli(&["allocate", "b", "--worker", "w", "--gpus", "1"]).code(), 5);
-    wait_for_problem(&cluster, "an internal driver error occurred");
+    wait_for_problem(&cluster, Kind::GpuQuarantined, "an internal driver error occurred");
 }
 
 /// Field failures DeepSpeed-5278 and vllm-20939: a launcher read `CUDA_VISIBLE_DEVICES` as
@@ -119,7 +120,8 @@ fn gpu_with_a_small_foreign_process_is_the_last_choice_and_its_holder_is_told() 
     let line: Vec<_> = "run b --worker w --gpus 1 -- sleep 1000".split(' ').collect();
     let run = Spawned::cli(&cluster, &line);
     run.wait_for_stderr(&format!("GPU 0 is also used by process {pid} ("));
-    wait_for_problem(&cluster, "uses GPU 0 of worker w, which is granted to b;");
+    let problem = wait_for_problem(&cluster, Kind::GpuForeignProcess, &pid.to_string());
+    assert_eq!(problem["subject"]["worker"], "w");
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! `status --check` fails if its endpoints or members belong to two clusters.
 
 use portwarden_runner::cluster::Cluster;
+use portwarden_runner::json::text;
 use portwarden_runner::members::start_joining;
+use portwarden_runner::problems::{self, Kind};
 use portwarden_runner::tls::{Certificates, call_at, certify};
 use portwarden_runner::wait::wait_for;
 
@@ -9,11 +11,8 @@ use portwarden_runner::wait::wait_for;
 fn wait_for_two_clusters(cluster: &Cluster, endpoints: &str, repair: &str) {
     wait_for(&format!("two clusters in the status of {endpoints}"), || {
         let ran = cluster.cli_at(endpoints, &["status", "--check", "--members", "-o", "json"]);
-        let status = ran.json()?;
-        let [problem] = &status["problems"].as_array()?[..] else { return None };
-        let problem = problem.as_str()?;
-        (ran.code() == 1 && problem.contains("two clusters") && problem.contains(repair))
-            .then_some(())
+        let problem = problems::only(&ran.json()?, Kind::TwoClusters)?;
+        (ran.code() == 1 && text(&problem["advice"]).contains(repair)).then_some(())
     });
 }
 
@@ -43,7 +42,7 @@ fn status_reports_a_founder_that_has_founded_a_second_cluster() {
 fn status_reports_endpoints_of_unrelated_clusters() {
     let (one, other) = (Cluster::start(1), Cluster::start(1));
     let endpoints = format!("{},{}", one.endpoints(), other.endpoints());
-    wait_for_two_clusters(&one, &endpoints, "correct --endpoints");
+    wait_for_two_clusters(&one, &endpoints, "--endpoints");
 }
 
 #[test]
@@ -59,6 +58,6 @@ fn status_reports_an_endpoint_with_another_ca() {
     let endpoints = format!("{},{}", one.endpoints(), other.endpoints());
     wait_for("the other cluster in the status", || {
         let ran = call_at(&endpoints, &certificates[0].flags("admin"), "status --check -o json");
-        (ran.code() == 1 && ran.stdout().contains("one with other credentials")).then_some(())
+        (ran.code() == 1 && problems::has(&ran.json()?, Kind::TwoClusters)).then_some(())
     });
 }

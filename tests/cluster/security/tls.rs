@@ -5,6 +5,8 @@ use std::fs;
 use std::path::PathBuf;
 
 use portwarden_runner::cluster::Cluster;
+use portwarden_runner::json::text;
+use portwarden_runner::problems::{self, Kind};
 use portwarden_runner::tls::{Certificates, call, call_at, certificate_name, cluster};
 use portwarden_runner::wait::wait_for;
 
@@ -84,11 +86,11 @@ fn status_names_certificates_that_would_fail_after_a_restart() {
     let check = || call_at(&first, &admin, "status --check --members -o json");
     let wait_until_healthy =
         || wait_for("a healthy cluster", || (check().code() == 0).then_some(()));
-    let wait_for_only_problem = |text: &str| {
-        wait_for(text, || {
-            let status = check().json()?;
-            let [problem] = &status["problems"].as_array()?[..] else { return None };
-            problem.as_str()?.contains(text).then_some(())
+    let wait_for_refusal_of_second = |reason: &str| {
+        wait_for(reason, || {
+            let problem = problems::only(&check().json()?, Kind::CertificateRefused)?;
+            let has_reason = text(&problem["text"]).contains(reason);
+            (problem["subject"]["member"] == 2 && has_reason).then_some(())
         });
     };
     let address = cluster.nodes[1].address;
@@ -102,14 +104,13 @@ fn status_names_certificates_that_would_fail_after_a_restart() {
 
     renew_second(&old, "renamed");
     assert_ne!(check().code(), 0, "the first check after the change fails");
-    wait_for_only_problem("members 1, 3 refuse the certificate renamed of member 2");
+    wait_for_refusal_of_second("renamed");
     renew_second(&old, "node2");
     wait_until_healthy();
 
     renew_second(&new, "node2");
     assert_ne!(check().code(), 0, "the first check after the change fails");
-    let refusal = "member 3 refuses the certificate node2 of member 2 (no CA in the --ca file";
-    wait_for_only_problem(refusal);
+    wait_for_refusal_of_second("no CA in the --ca file");
     install(old.path("only-old.crt"), &[old.path("both.crt")]);
     wait_until_healthy();
 }

@@ -83,8 +83,9 @@ pub enum Call {
     /// Prints the events of a watch since the last such call.
     Events(String),
 
-    /// Fails with the problems of the cluster, like `status --check`.
-    Status,
+    /// Fails with the problems of the cluster, like `status --check`. It prints the kind and the
+    /// member of each, or else its text with the advice.
+    Status(#[arg(key = "text", optional)] bool),
     /// Fails unless the gRPC health check of a node passes, which has the rule of `/readyz`.
     Ready(String),
     /// Prints the members. It omits which of them leads, because the seed decides an election.
@@ -168,8 +169,8 @@ impl Scenario {
             Call::Watch(name, from_start) => self.spawn(watches.create(client, name, from_start)),
             Call::Events(name) => self.spawn(watches.events(client, name)),
 
-            Call::Status => self.spawn(async move {
-                describe_health(&client.status().await.map_err(describe_error)?)
+            Call::Status(as_text) => self.spawn(async move {
+                describe_health(&client.status().await.map_err(describe_error)?, as_text)
             }),
             Call::Ready(name) => self.check_ready(name),
             Call::MemberList => self.spawn(async move {
@@ -380,12 +381,22 @@ fn describe_first_page(page: &v1::ListResponse) -> String {
     format!("the first allocation is {}, in the table of n{id}", page.allocations[0].name)
 }
 
-fn describe_health(status: &v1::StatusResponse) -> Outcome {
+fn describe_health(status: &v1::StatusResponse, as_text: bool) -> Outcome {
     if status.problems.is_empty() {
         return Ok("healthy".into());
     }
     let leader = if status.leader == 0 { "without" } else { "with" };
-    Err(format!("unhealthy, {leader} a leader\n- {}", status.problems.join("\n- ")))
+    let describe = if as_text { v1::Problem::to_string } else { describe_problem };
+    let problems = status.problem_details.iter().map(describe).join("\n- ");
+    Err(format!("unhealthy, {leader} a leader\n- {problems}"))
+}
+
+fn describe_problem(problem: &v1::Problem) -> String {
+    let kind = problem.kind().as_str_name();
+    match problem.subject.as_ref().and_then(|subject| subject.member) {
+        Some(id) => format!("{kind} n{id}"),
+        None => kind.into(),
+    }
 }
 
 fn describe_member(member: &v1::Member) -> String {
@@ -393,7 +404,7 @@ fn describe_member(member: &v1::Member) -> String {
     for (applies, remark) in [
         (member.spare, ", spare"),
         (member.pending, ", pending"),
-        (member.state == "unreachable", ", unreachable"),
+        (member.is_unreachable(), ", unreachable"),
         (member.replaced_in_ms.is_some(), ", to be replaced"),
     ] {
         if applies {

@@ -70,6 +70,14 @@ fn json_output_has_the_documented_shapes() {
             json!({
                 "cluster_id": "string", "leader": "number?", "revision": "number",
                 "members": [member()], "problems": ["string"], "notes": ["string"],
+                "problem_details": [{
+                    "kind": "string?", "text": "string", "advice": "string?",
+                    "concerns_table": "bool",
+                    "subject": {
+                        "member": "number?", "worker": "string?", "allocation": "string?",
+                        "account": "string?",
+                    },
+                }],
                 "term": "number", "feature_level": "number", "workers": "number",
                 "allocations": "number", "node": "number", "sizing": "map?",
                 "load": {"gpus": "number", "free_gpus": "number", "waiting": "number"},

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use portwarden_probes::stand_in::StandIn;
 use portwarden_runner::cli::CliOutput;
 use portwarden_runner::cluster::Cluster;
+use portwarden_runner::problems::{self, Kind};
 use portwarden_runner::spawned::Spawned;
 use portwarden_runner::tls;
 use portwarden_runner::tls::Certificates;
@@ -94,14 +95,15 @@ fn idle_notebook_is_reported_and_then_stopped_for_a_waiting_job() {
     // A request of the same owner stops nothing, so the report stays.
     let mut own = site.run("alice", "own", "true");
     notebook.wait_for_stderr(WARNING);
-    let is_reported = || site.status()["problems"].to_string().contains("held by nb of alice");
-    wait_for("the problem", || is_reported().then_some(()));
+    let reported = || problems::of_kind(&site.status(), Kind::GpuIdle).pop();
+    let problem = wait_for("the problem", reported);
+    assert_eq!(problem["subject"]["allocation"], "nb");
     wait_for("the metric", || {
         let metrics = site.certificates.metrics(&site.cluster.nodes[0], Some("admin"), "");
         metrics.contains("portwarden_queue_awaited_idle_gpus{node=\"1\"} 1").then_some(())
     });
     site.library.shows(BUSY);
-    wait_for("the end of the problem", || (!is_reported()).then_some(()));
+    wait_for("the end of the problem", || reported().is_none().then_some(()));
     assert_eq!(site.allocation()["stop"], Value::Null);
     own.terminate();
 

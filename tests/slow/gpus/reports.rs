@@ -5,9 +5,9 @@ use portwarden_probes::stand_in::StandIn;
 use portwarden_proto::v1;
 use portwarden_runner::cluster::{Cluster, connect_client};
 use portwarden_runner::gpus::{
-    allocate_gpu, cluster_with_gpus, gpus, one_watched_gpu, run_on_gpu, wait_for_gpus,
-    wait_for_problem, with_agent,
+    allocate_gpu, cluster_with_gpus, gpus, one_watched_gpu, run_on_gpu, wait_for_gpus, with_agent,
 };
+use portwarden_runner::problems::{Kind, wait_for_problem};
 use portwarden_runner::spawned::Spawned;
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::wait_for_reports;
@@ -164,7 +164,7 @@ fn sick_gpu_is_withheld_until_it_was_reset_on_a_cordoned_worker() {
     running.wait_for_stderr(
         "GPU 0 is quarantined, but the program keeps it: the driver asks for a reset",
     );
-    wait_for_problem(&cluster, "nvidia-smi -r -i 0");
+    wait_for_problem(&cluster, Kind::GpuQuarantined, "nvidia-smi -r -i 0");
     wait_for("the metric", || {
         (cluster.metric(0, "portwarden_quarantined_gpus") == Some(1.0)).then_some(())
     });
@@ -178,7 +178,7 @@ fn sick_gpu_is_withheld_until_it_was_reset_on_a_cordoned_worker() {
     wait_for("the agent to close the driver", || (!library.is_open()).then_some(()));
     cluster.cli(&["worker", "uncordon", "w"]).ok();
     wait_for("the agent to open the driver", || library.is_open().then_some(()));
-    wait_for_problem(&cluster, "nvidia-smi -r -i 0");
+    wait_for_problem(&cluster, Kind::GpuQuarantined, "nvidia-smi -r -i 0");
     next.assert_running();
     library.shows(healthy);
     assert_eq!(next.ended(), 0);

@@ -6,6 +6,7 @@ use axum::Router;
 use axum::body::Body;
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::members::{member, member_ids, spawn_at_port, start_joining};
+use portwarden_runner::problems::{self, Kind};
 use portwarden_runner::spawned::Spawned;
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::wire::block_on;
@@ -55,7 +56,7 @@ fn member_add_and_join_work_in_either_order() {
     assert!(began.elapsed().as_secs() >= 10, "the promotion gave up before its timeout");
 
     let status = cluster.cli(&["status", "-o", "json"]).ok();
-    assert!(status["problems"].to_string().contains("member 4 was added and has not joined"));
+    assert!(problems::member_has(&status, 4, Kind::MemberPending), "{status}");
     let pending = || member(&cluster, 4).map(|member| member["pending"].clone());
     assert_eq!(pending(), Some(Value::Bool(true)));
     cluster.spawn(at);

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::json::{assert_unique, port, ports};
+use portwarden_runner::problems::{self, Kind, wait_for_problem};
 use portwarden_runner::spawned::{
     Spawned, foreign_listener, is_listened_on, is_running, send, server, tcp_socket, wait_for_pid,
 };
@@ -109,12 +110,11 @@ fn zombie_is_reclaimed_after_a_restart_of_everything() {
     wait_for("the zombie to be reclaimed", || {
         (cluster.cli(&["get", "zombie"]).code() == 3).then_some(())
     });
-    wait_for("the status to name the other one", || {
-        cluster
-            .cli(&["status", "-o", "json"])
-            .stdout()
-            .contains("have ended: unseen; ")
-            .then_some(())
+    wait_for("the status to name only the other one", || {
+        let status = cluster.cli(&["status", "-o", "json"]).ok();
+        let problem = problems::of_kind(&status, Kind::AllocationEndUnproven).pop()?;
+        let names_zombie = problem["text"].as_str()?.contains("zombie");
+        (problem["subject"]["allocation"] == "unseen" && !names_zombie).then_some(())
     });
 }
 
@@ -344,11 +344,9 @@ fn status_names_an_agent_that_cannot_sample_its_host() {
         prlimit(Pid::from_raw(agent.pid().cast_signed()), Resource::Nofile, limit)
             .expect("a child");
     };
-    let problems = || cluster.cli(&["status", "-o", "json"]).ok()["problems"].to_string();
-    let is_named = || problems().contains("the agent of worker w cannot sample the host");
+    let is_named = || problems::has(&cluster.line("status -o json").ok(), Kind::AgentCannotObserve);
     set_limit(Some(3));
-    wait_for("the problem", || is_named().then_some(()));
-    assert!(problems().contains("Too many open files"), "{}", problems());
+    wait_for_problem(&cluster, Kind::AgentCannotObserve, "Too many open files");
     let has_phase = |phase: &str| get_worker(&cluster)["phase"] == phase;
     wait_for("the worker to be lost", || has_phase("LOST").then_some(()));
     set_limit(Some(1024));

@@ -7,6 +7,7 @@ use portwarden_runner::cluster::{Cluster, connect_client};
 use portwarden_runner::json::ports;
 use portwarden_runner::load::under_load;
 use portwarden_runner::members::{prepare_expected, spawn_three};
+use portwarden_runner::problems::{self, Kind};
 use portwarden_runner::spawned::Spawned;
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::worker_here;
@@ -41,7 +42,7 @@ fn restored_cluster_allocates_only_on_verified_workers_under_load() {
     let status = new.cli(&["status", "-o", "json"]).ok();
     assert_ne!(status["cluster_id"], inspected["cluster_id"]);
     assert!(status["revision"].as_u64() > Some(1 << 40));
-    assert!(status["problems"].to_string().contains("UNVERIFIED"), "{status}");
+    assert!(problems::has(&status, Kind::WorkerUnverified), "{status}");
 
     let allocate = ["allocate", "b", "--worker", "v", "--ports", "1"];
     new.cli(&allocate).refused(4, "UNVERIFIED");

@@ -9,6 +9,7 @@ use std::process::Command;
 use portwarden_runner::cli::{CliOutput, binary};
 use portwarden_runner::cluster::{Cluster, connect_client};
 use portwarden_runner::members::start_joining;
+use portwarden_runner::problems::{self, Kind};
 use portwarden_runner::spawned::Spawned;
 use portwarden_runner::tls::{self, Certificates};
 use portwarden_runner::wait::wait_for;
@@ -78,12 +79,14 @@ fn clients_of_a_recovered_cluster_refuse_the_old_nodes() {
         (new.metric(0, "portwarden_replaced_nodes_alive")? == 2.0).then_some(())
     });
     let status = cli(&cache, &both, "status --check -o json");
-    let problem = format!("{old_id} is running at {}", old.nodes[returning[0]].peer());
-    assert!(status.code() == 1 && status.stdout().contains(&problem), "{}", status.stdout());
+    assert_eq!(status.code(), 1, "{}", status.stdout());
+    let running = problems::of_kind(&status.json().expect("a status"), Kind::PredecessorRuns);
+    let peer = old.nodes[returning[0]].peer();
+    assert!(running.iter().any(|problem| problem.to_string().contains(&peer)), "{running:?}");
 
     fs::remove_file(file).expect("the file in the error");
     let status = cli(&cache, &old_nodes, "status -o json").ok();
-    assert!(status["problems"].to_string().contains("has replaced this cluster"), "{status}");
+    assert!(problems::has(&status, Kind::ClusterReplaced), "{status}");
     old.kill_all();
     wait_for("a healthy successor", || {
         (cli(&cache, &both, "status --check").code() == 0).then_some(())
@@ -130,7 +133,9 @@ fn restore_of_one_node_locks_no_client_out_of_the_others() {
     cli(&cache, &old_nodes, &format!("{restore} --force")).ok();
     new.spawn(0);
     let status = cli(&cache, &restored, "status -o json --timeout 60s").ok();
-    assert!(!status["problems"].to_string().contains("replaced"), "{status}");
+    for kind in [Kind::PredecessorRuns, Kind::ClusterReplaced] {
+        assert!(!problems::has(&status, kind), "{status}");
+    }
     cli(&cache, &old_nodes, "list --timeout 60s").ok();
 
     // One member is enough, because it may serve with nodes that have joined after the backup.

@@ -59,9 +59,8 @@ fn forced_removal_of_a_lost_worker_interrupts_its_jobs() {
     // Each machine is one problem, although its allocations linger.
     wait_within(Duration::from_secs(180), "one problem for each machine", || {
         let status = root("status -o json").json()?;
-        let [second, _third] = &status["problems"].as_array()?[..] else { return None };
-        let advice = "is off and will not return, run `portwarden member remove w2 --force`";
-        second.as_str()?.ends_with(advice).then_some(())
+        let [second, _third] = &status["problem_details"].as_array()?[..] else { return None };
+        text(&second["advice"]).contains("`portwarden member remove w2 --force`").then_some(())
     });
     root("release alice/forced --force --now --reason 'its machine was removed'").ok();
     assert_in_first_attempt(&first, "train dropped forced again once");

@@ -9,6 +9,7 @@ use portwarden_runner::cluster::Cluster;
 use portwarden_runner::json::port;
 use portwarden_runner::machine::Machine;
 use portwarden_runner::network::Host;
+use portwarden_runner::problems::{self, Kind};
 use portwarden_runner::spawned::{Spawned, foreign_listener, free_ports, send};
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::{allocate, confirm, get, wait_until_bound, worker_here};
@@ -232,8 +233,8 @@ fn agent_hides_the_loopback_port_of_any_client_and_accepts_a_private_one() {
     }
     let notes = || cluster.line("status -o json").ok()["notes"].to_string();
     assert!(notes().contains("1 managed ports"), "{}", notes());
-    let problems = cluster.line("status -o json").ok()["problems"].to_string();
-    assert!(!problems.contains("drift"), "{problems}");
+    let status = cluster.line("status -o json").ok();
+    assert!(!problems::has(&status, Kind::PortTaken), "{status}");
 
     drop(listener);
     let _listener = wait_for("the port", || TcpListener::bind(("0.0.0.0", number)).ok());

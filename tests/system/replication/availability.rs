@@ -5,6 +5,7 @@ use std::process::Command;
 use itertools::Itertools as _;
 use portwarden_runner::cli::must_run;
 use portwarden_runner::cluster::Cluster;
+use portwarden_runner::problems::{self, Kind};
 use portwarden_runner::spawned::Spawned;
 use portwarden_runner::up::{UpHost, first, join};
 use portwarden_runner::wait::wait_for;
@@ -36,10 +37,11 @@ fn leader_behind_a_firewall_is_replaced() {
          0; }; add rule inet firewall input iifname eth0 tcp dport { 7601, 7701 } drop",
     );
     cli(follower - 1, &format!("allocate a --worker w{follower} --ports 1 --timeout 60s")).ok();
-    let link = format!("member {follower} cannot call member {leader} at 10.65.0.{leader}:7701");
+    let target = format!("10.65.0.{leader}:7701");
     let status = wait_for("the broken link in the status", || {
         let status = cli(follower - 1, "status -o json").json()?;
-        status["problems"].to_string().contains(&link).then_some(status)
+        let blocked = problems::of_kind(&status, Kind::LinkBlocked).pop()?;
+        blocked.to_string().contains(&target).then_some(status)
     });
     assert_ne!(status["leader"], leader);
 
@@ -65,10 +67,10 @@ fn status_names_a_disk_that_hangs() {
     cluster.worker("w", 40_063);
 
     let follower = cluster.nodes[(leader + 1) % 3].client();
-    let problem = format!("the disk of member {} hangs", cluster.nodes[leader].id);
+    let id = cluster.nodes[leader].id;
     wait_for("the disk in the status", || {
         let ran = cluster.cli_at(&follower, &["status", "--check", "-o", "json"]);
-        (ran.code() == 1 && ran.stdout().contains(&problem)).then_some(())
+        (ran.code() == 1 && problems::member_has(&ran.json()?, id, Kind::DiskHangs)).then_some(())
     });
     drop(strace);
     cluster.wait_until_healthy();

@@ -6,7 +6,9 @@ use portwarden_runner::cli::CliOutput;
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::json::assert_unique;
 use portwarden_runner::mounts::Tmpfs;
+use portwarden_runner::problems::{self, Kind};
 use portwarden_runner::wait::wait_for;
+use serde_json::Value;
 
 /// The `--low-space` limit of the nodes.
 const LOW: &str = "12MiB";
@@ -40,9 +42,8 @@ fn allocate(cluster: &Cluster, name: &str) -> CliOutput {
     cluster.cli(&[&args[..], &["--uid", name]].concat())
 }
 
-/// The problems that `status` shows.
-fn problems(cluster: &Cluster) -> String {
-    cluster.cli(&["status", "-o", "json"]).ok()["problems"].to_string()
+fn status(cluster: &Cluster) -> Value {
+    cluster.cli(&["status", "-o", "json"]).ok()
 }
 
 #[test]
@@ -57,9 +58,7 @@ fn cluster_tolerates_one_full_disk_under_load() {
     });
     let id = cluster.nodes[full].id;
     wait_for("status to name only this node", || {
-        let problems = problems(&cluster);
-        let named = problems.contains(&format!("member {id} at"));
-        (named && !problems.contains("new allocations are refused")).then_some(())
+        problems::member_has(&status(&cluster), id, Kind::DiskLow).then_some(())
     });
     allocate(&cluster, "low").ok();
 
@@ -123,7 +122,7 @@ fn full_disks_refuse_allocations_but_not_releases() {
         });
     }
     wait_for("status to show that allocations are refused", || {
-        problems(&cluster).contains("new allocations are refused").then_some(())
+        problems::has(&status(&cluster), Kind::AllocationsRefused).then_some(())
     });
     allocate(&cluster, "more").refused(6, "disk nearly full");
     let register = ["worker", "register", "x", "--address", "a", "--range", "s=1-9"];
@@ -145,7 +144,7 @@ fn full_disks_refuse_allocations_but_not_releases() {
         ready.filter(|has| *has == 1.0)
     });
     wait_for("a new leader to probe the others", || {
-        problems(&cluster).contains("new allocations are refused").then_some(())
+        problems::has(&status(&cluster), Kind::AllocationsRefused).then_some(())
     });
     allocate(&cluster, "still").refused(6, "disk nearly full");
 

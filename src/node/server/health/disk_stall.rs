@@ -16,6 +16,7 @@ use metrics::gauge;
 use portwarden_storage::LogStore;
 use tracing::{info, warn};
 
+use crate::common::problem::Problem;
 use crate::common::ticks::ticks;
 use crate::membership::assessor::Assessor;
 use crate::membership::transfer;
@@ -47,16 +48,12 @@ pub(crate) async fn run(replica: Arc<Replica>, assessor: Arc<Assessor>, log: Log
 }
 
 /// Describes the disk of this node if it is stalled.
-pub(crate) fn problem(replica: &Replica) -> Option<String> {
-    let waits = replica.data.log().ok()?.oldest_pending_write_age();
-    (waits >= STALL_TIMEOUT).then(|| {
-        format!(
-            "the disk of member {} hangs: a write to {} has waited for {} s; check its host, or \
-             replace the node",
-            replica.id(),
-            replica.data.path().display(),
-            waits.as_secs()
-        )
+pub(crate) fn problem(replica: &Replica) -> Option<Problem> {
+    let waited = replica.data.log().ok()?.oldest_pending_write_age();
+    (waited >= STALL_TIMEOUT).then(|| Problem::DiskHangs {
+        member: replica.id(),
+        path: Some(replica.data.path().into()),
+        waited,
     })
 }
 

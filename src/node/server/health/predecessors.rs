@@ -7,6 +7,8 @@ use portwarden_raft::NodeId;
 use portwarden_util::guard;
 use tokio::time::Instant;
 
+use crate::common::problem::Problem;
+
 /// How long a node reports that a client has refused its cluster.
 const REFUSAL_TTL: Duration = Duration::from_secs(60);
 
@@ -29,20 +31,12 @@ impl Predecessors {
 
     /// Describes each running node of a replaced cluster. That can be this node, which has the id
     /// `own`.
-    pub fn problems(&self, own: NodeId) -> Vec<String> {
-        let describe = |(cluster, peer): &(String, String)| {
-            format!(
-                "a node of the replaced cluster {cluster} is running at {peer}, and may grant the \
-                 same ports and GPUs; stop it, and move its data directory away"
-            )
-        };
-        let mut problems: Vec<_> = guard(&self.alive).iter().map(describe).collect();
+    pub fn problems(&self, own: NodeId) -> Vec<Problem> {
+        let alive = guard(&self.alive).clone().into_iter();
+        let mut problems: Vec<_> =
+            alive.map(|(cluster, peer)| Problem::PredecessorRuns { cluster, peer }).collect();
         if guard(&self.refused_at).is_some_and(|at| at.elapsed() < REFUSAL_TTL) {
-            problems.push(format!(
-                "a client of member {own} reports that a recovery or a restore has replaced this \
-                 cluster; if so, stop all its nodes, because both clusters may grant the same \
-                 ports and GPUs"
-            ));
+            problems.push(Problem::ReplacedBySuccessor { member: own });
         }
         problems
     }

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use openraft::ServerState;
 use portwarden_identity::KeyFingerprint;
 use portwarden_listener::tls::ServerTls;
-use portwarden_proto::{ms, peer};
+use portwarden_proto::{MemberState, ms, peer};
 use portwarden_raft::{Member, NodeId, wire_progress};
 use portwarden_table::FEATURE_LEVEL;
 
@@ -94,10 +94,13 @@ impl Prober {
             incarnation: self.replica.data.incarnation().to_string(),
             client_endpoint: self.config.advertise.clone(),
             state: match metrics.state {
-                ServerState::Leader => "leader",
-                ServerState::Candidate => "candidate",
-                ServerState::Learner | ServerState::Follower | ServerState::Shutdown => "follower",
+                ServerState::Leader => MemberState::Leader,
+                ServerState::Candidate => MemberState::Candidate,
+                ServerState::Learner | ServerState::Follower | ServerState::Shutdown => {
+                    MemberState::Follower
+                }
             }
+            .name()
             .into(),
             term: metrics.current_term,
             live_leader: Some(if view.has_leader() {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use portwarden_proto::peer;
+use portwarden_proto::{MemberState, peer};
 use portwarden_raft::NodeId;
 
 /// The role of a node in Raft, according to the node itself.
@@ -26,16 +26,17 @@ pub(crate) struct Report {
     pub live_leader: Option<NodeId>,
     /// How long the oldest write to the node's log has waited.
     pub disk_wait: Option<Duration>,
-    /// The rest of the response.
+    /// The rest of the response. Each of its problems has details, also if the node sent none.
     pub details: peer::ProbeResponse,
 }
 
 impl From<peer::ProbeResponse> for Report {
-    fn from(details: peer::ProbeResponse) -> Report {
-        let role = match details.state.as_str() {
-            "leader" => Role::Leader,
-            "candidate" => Role::Candidate,
-            "follower" => Role::Follower,
+    fn from(mut details: peer::ProbeResponse) -> Report {
+        details.fill_in_problem_details();
+        let role = match MemberState::from_name(&details.state) {
+            Some(MemberState::Leader) => Role::Leader,
+            Some(MemberState::Candidate) => Role::Candidate,
+            Some(MemberState::Follower) => Role::Follower,
             _ if details.incarnation.is_empty() => Role::Starting,
             _ => Role::Undisclosed,
         };

@@ -38,7 +38,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use portwarden_planted::{self as planted, Bug};
-use portwarden_proto::peer;
+use portwarden_proto::{peer, v1};
 use portwarden_raft::{read_progress, wire_progress};
 use portwarden_storage::Progress;
 use portwarden_util::guard;
@@ -48,6 +48,7 @@ use tracing::{info, warn};
 use super::probe::{PROBE_TIMEOUT, Probed, Prober};
 use super::report::{Report, Role};
 use super::view::MembershipView;
+use crate::common::problem::Problem;
 use crate::replica::Replica;
 use crate::{NodeId, StartError};
 
@@ -74,7 +75,7 @@ enum Finding {
 pub(crate) struct RollbackCheck {
     replica: Arc<Replica>,
     prober: Arc<Prober>,
-    suspicion: Mutex<Option<String>>,
+    suspicion: Mutex<Option<Problem>>,
 }
 
 impl RollbackCheck {
@@ -83,7 +84,7 @@ impl RollbackCheck {
     }
 
     /// The problem for the status while the rollback check keeps this node from voting.
-    pub fn suspicion(&self) -> Option<String> {
+    pub fn suspicion(&self) -> Option<Problem> {
         guard(&self.suspicion).clone()
     }
 
@@ -200,17 +201,10 @@ impl RollbackCheck {
         log_at: &mut Instant,
     ) -> Result<(), StartError> {
         let id = self.replica.id();
-        let Progress { leader, entry, .. } = suspicion;
-        let problem = format!(
-            "member {id} may have an outdated data directory, and does not vote: member {leader} \
-             has reported a later acknowledgement from it, of entry {entry}. Start the other \
-             voters, so that a leader can check this. If they serve already, replace member {id}. \
-             If no leader can return, stop all nodes, and run `portwarden recover` on the one with \
-             the newest log"
-        );
+        let problem = Problem::DataOutdated { member: id, reported: suspicion };
         if Instant::now() >= *log_at {
             *log_at = Instant::now() + LOG_INTERVAL;
-            warn!("{problem}");
+            warn!("{}", v1::Problem::from(problem.clone()));
         }
         *guard(&self.suspicion) = Some(problem);
 

@@ -15,6 +15,8 @@ use std::time::Duration;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::NodeId;
 
+use crate::common::problem::Problem;
+
 /// Maximum number of log entries that a healthy member lacks. Under load, some are always in
 /// flight.
 pub(super) const LAG_MAX_ENTRIES: u64 = 256;
@@ -87,7 +89,20 @@ impl Verdict {
         matches!(self, Verdict::Stalled { .. })
     }
 
-    /// Returns a clause for an error or for the status.
+    /// Returns the problem for the status, unless the member is healthy.
+    pub(crate) fn problem(self, member: NodeId) -> Option<Problem> {
+        match self {
+            Verdict::Pending => Some(Problem::MemberPending { member }),
+            Verdict::Stalled { disk_wait } => {
+                Some(Problem::DiskHangs { member, path: None, waited: disk_wait })
+            }
+            Verdict::Silent => Some(Problem::MemberSilent { member }),
+            Verdict::Lagging { entries } => Some(Problem::MemberLags { member, entries }),
+            Verdict::Healthy => None,
+        }
+    }
+
+    /// Returns a clause for an error.
     pub(crate) fn describe(self, id: NodeId) -> String {
         match self {
             Verdict::Pending => format!("member {id} has not joined yet"),

@@ -487,7 +487,7 @@ impl Node {
     }
 
     /// Makes the status show for a while that an account has reached a limit.
-    pub fn report_limit(&self, text: String) {
-        self.parts.observers.throttle.notify(text);
+    pub fn report_limit(&self, account: &str, text: String) {
+        self.parts.observers.throttle.notify(account, text);
     }
 }

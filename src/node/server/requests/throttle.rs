@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use super::event_weight::Weigher;
 use crate::common::outcome::CallError;
+use crate::common::problem::Problem;
 
 /// An account can add this part of `--history-size` at once, and the same again in each
 /// [`REFILL_INTERVAL`].
@@ -49,7 +50,7 @@ pub struct Throttle {
     event_buckets: Mutex<BTreeMap<Arc<str>, TokenBucket>>,
     weigher: Weigher,
     /// Each text, with the last time at which it was true.
-    notices: Mutex<BTreeMap<String, Instant>>,
+    notices: Mutex<BTreeMap<(String, String), Instant>>,
 }
 
 impl Throttle {
@@ -89,19 +90,23 @@ impl Throttle {
             return None;
         };
 
-        self.notify(why.clone());
+        self.notify(name, why.clone());
         Some(CallError::Throttled { why, remaining })
     }
 
     /// Makes the status show for a while that an account has reached a limit.
-    pub fn notify(&self, text: String) {
-        guard(&self.notices).insert(text, Instant::now());
+    pub fn notify(&self, account: &str, text: String) {
+        guard(&self.notices).insert((account.into(), text), Instant::now());
     }
 
-    pub(crate) fn problems(&self) -> Vec<String> {
+    pub(crate) fn problems(&self) -> Vec<Problem> {
         let mut notices = guard(&self.notices);
         notices.retain(|_, at| at.elapsed() < NOTICE_TTL);
-        notices.keys().cloned().collect()
+        notices
+            .keys()
+            .cloned()
+            .map(|(account, text)| Problem::AccountAtLimit { account, text })
+            .collect()
     }
 }
 
@@ -176,14 +181,13 @@ mod tests {
         assert_eq!(refusal("fleet", allocate("c")), None);
         assert_eq!(refusal("unix:bob", allocate("c")), None);
         assert_eq!(refusal("unix:ann", make::release("c", Token(1))), None);
-        let Some(CallError::Throttled { remaining, .. }) = refusal("unix:ann", allocate("c"))
+        let Some(CallError::Throttled { remaining, why }) = refusal("unix:ann", allocate("c"))
         else {
             panic!("ann is not slowed");
         };
-        assert_eq!(
-            throttle.problems(),
-            ["unix:ann has reached its limit of 8 MiB of history a day"]
-        );
+        assert_eq!(why, "unix:ann has reached its limit of 8 MiB of history a day");
+        let (account, text) = ("unix:ann".into(), why);
+        assert_eq!(throttle.problems(), [Problem::AccountAtLimit { account, text }]);
         tokio::time::advance(remaining).await;
         assert_eq!((refusal("unix:ann", allocate("c")), throttle.problems()), (None, vec![]));
     }

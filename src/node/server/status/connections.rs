@@ -11,8 +11,7 @@ use portwarden_proto::peer::connection_attempt::Outcome;
 use portwarden_proto::peer::{ConnectionAttempt, ConnectionCheck};
 use portwarden_raft::NodeId;
 
-/// Maximum number of refusals or links that one problem lists.
-const LISTED_MAX: usize = 6;
+use crate::common::problem::{BlockedLink, Problem, RefusedCertificate};
 
 /// The check of each member that has completed one.
 pub(super) struct Connections(pub BTreeMap<NodeId, ConnectionCheck>);
@@ -81,44 +80,29 @@ impl Connections {
         self.refusals().any(|refusal| refusal.by == id || refusal.holder == id)
     }
 
-    pub fn certificate_problem(&self) -> Option<String> {
+    pub fn certificate_problem(&self) -> Option<Problem> {
         let mut refusers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for Refusal { by, holder, why } in self.refusals() {
             refusers.entry((holder, why)).or_default().insert(by);
         }
-
-        let refusals = refusers.into_iter().map(|((holder, why), by)| {
-            let ids = by.iter().join(", ");
-            let subject = match by.len() {
-                1 => format!("member {ids} refuses"),
-                _ => format!("members {ids} refuse"),
-            };
-            let name = self.0.get(&holder).map(|check| format!(" {}", check.certificate));
-            let name = name.unwrap_or_default();
-            format!("{subject} the certificate{name} of member {holder} ({why})")
-        });
-        let mut problem = format!(
-            "new connections fail: {}. Repair the files of --cert and --ca before any restart; the \
-             nodes reload them",
-            listed(refusals)?
-        );
-
-        // `portwarden up` creates a new CA on an empty disk, which hides the id of the new cluster.
-        let holders = self.refusals().map(|refusal| refusal.holder).unique();
-        if let Ok(id) = holders.filter(|id| !self.0.contains_key(id)).exactly_one() {
-            problem += &format!(
-                ". If member {id} has instead lost its data and founded a second cluster, stop it, \
-                 run `portwarden member remove {id}`, and let it join with an empty data directory"
-            );
+        if refusers.is_empty() {
+            return None;
         }
-        Some(problem)
+
+        let refused = refusers.into_iter().map(|((holder, why), by)| {
+            let name = self.0.get(&holder).map(|check| check.certificate.clone());
+            RefusedCertificate { by, holder, name, why: why.into() }
+        });
+        let holders = self.refusals().map(|refusal| refusal.holder).unique();
+        let silent_holder = holders.filter(|id| !self.0.contains_key(id)).exactly_one().ok();
+        Some(Problem::CertificatesRefused { refused: refused.collect(), silent_holder })
     }
 
     /// Describes the failed attempts to running members that no certificate explains.
     ///
     /// While a member is down, the attempts have little time. A failure then counts only if the
     /// open connection fails too.
-    pub fn link_problem(&self, is_any_down: bool) -> Option<String> {
+    pub fn link_problem(&self, is_any_down: bool) -> Option<Problem> {
         let refused = self.refusals().map(|refusal| BTreeSet::from([refusal.by, refusal.holder]));
         let refused: BTreeSet<_> = refused.collect();
         let blocked = self.attempts().filter(|(caller, attempt)| {
@@ -129,22 +113,9 @@ impl Connections {
         });
 
         let links = blocked.map(|(caller, ConnectionAttempt { target, peer, why, .. })| {
-            format!("member {caller} cannot call member {target} at {peer} ({why})")
+            BlockedLink { caller, target: *target, peer: peer.clone(), why: why.clone() }
         });
-        Some(format!(
-            "{}. These members are running, so check their load, and the firewalls and routes \
-             between them",
-            listed(links)?
-        ))
-    }
-}
-
-/// Joins the first items, and counts the others. `None` if there are no items.
-fn listed(mut items: impl Iterator<Item = String>) -> Option<String> {
-    let first = items.by_ref().take(LISTED_MAX).join("; ");
-    match items.count() {
-        0 if first.is_empty() => None,
-        0 => Some(first),
-        more => Some(format!("{first}; and {more} more")),
+        let links = links.collect_vec();
+        (!links.is_empty()).then_some(Problem::LinksBlocked(links))
     }
 }

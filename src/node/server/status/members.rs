@@ -8,7 +8,8 @@ use portwarden_proto::{peer, v1};
 
 use super::connections::Connections;
 use super::lag::LAG_PROBLEM_ENTRIES;
-use super::machines::{DownMember, LostWorker, Machines};
+use super::machines::{DownMember, Machines};
+use crate::common::problem::{LostWorker, LowDisk, MissingEvidence, Problem, not_replaced_because};
 use crate::membership::report::{Report, Role};
 
 /// The evidence about the members.
@@ -21,7 +22,7 @@ pub(super) struct Survey<'a> {
 
 impl Survey<'_> {
     /// Takes the workers of dead members out of `lost`, because they have the same cause.
-    pub fn problems(&self, machines: &Machines<'_>, lost: &mut Vec<LostWorker<'_>>) -> Vec<String> {
+    pub fn problems(&self, machines: &Machines<'_>, lost: &mut Vec<LostWorker>) -> Vec<Problem> {
         let mut problems = Vec::from_iter(self.connections.certificate_problem());
         let is_any_down = self
             .members
@@ -31,19 +32,11 @@ impl Survey<'_> {
         problems.extend(self.space_problems());
 
         for &(member, answer) in &self.members {
-            let v1::Member { id, peer_endpoint, .. } = member;
             if member.pending {
-                problems.push(format!(
-                    "member {id} was added and has not joined yet; start it with --join, or run \
-                     `portwarden member remove {id}`"
-                ));
-            } else if let Some(why) = self.connections.reason(*id, Outcome::OtherCluster) {
-                problems.push(format!(
-                    "the members belong to two clusters, which may grant the same ports and GPUs \
-                     ({why}). If the node at {peer_endpoint} has lost its data and founded a new \
-                     cluster, stop it, and run `portwarden member remove {id}`. Then start it with \
-                     an empty data directory, --join and a new --id"
-                ));
+                problems.push(Problem::MemberPending { member: member.id });
+            } else if let Some(why) = self.connections.reason(member.id, Outcome::OtherCluster) {
+                let (peer, why) = (member.peer_endpoint.clone(), why.into());
+                problems.push(Problem::MemberOfOtherCluster { member: member.id, peer, why });
             } else if let Some(answer) = answer {
                 problems.extend(self.problems_of_running(member, &answer.details));
             } else if let Some(down) = self.as_down(member) {
@@ -61,22 +54,24 @@ impl Survey<'_> {
     }
 
     /// Describes the first piece of evidence that a healthy status would need, and that is missing.
-    pub fn missing_evidence(&self) -> Option<String> {
+    pub fn missing_evidence(&self) -> Option<Problem> {
         let of_member = self.members.iter().find_map(|(member, answer)| {
-            let what = match answer {
-                None => "is running, but has not responded in time",
-                Some(Report { role: Role::Starting | Role::Undisclosed, .. }) => "is starting",
-                Some(Report { live_leader: None, .. }) => "has had no recent heartbeat",
+            let missing = match answer {
+                None => MissingEvidence::Response,
+                Some(Report { role: Role::Starting | Role::Undisclosed, .. }) => {
+                    MissingEvidence::Start
+                }
+                Some(Report { live_leader: None, .. }) => MissingEvidence::Heartbeat,
                 Some(_) if self.connections.0.contains_key(&member.id) => return None,
-                Some(_) => "has not checked its connections in time",
+                Some(_) => MissingEvidence::ConnectionCheck,
             };
-            Some(format!("member {} at {} {what}; try again", member.id, member.peer_endpoint))
+            let peer = member.peer_endpoint.clone();
+            Some(Problem::MemberNotChecked { member: member.id, peer, missing })
         });
 
         // The membership of this node may lack the target of a failed attempt.
         let has_failure = !self.connections.have_all_succeeded();
-        of_member
-            .or_else(|| has_failure.then(|| "a new member cannot be reached; try again".into()))
+        of_member.or(has_failure.then_some(Problem::NewMemberNotChecked))
     }
 
     /// Returns `None` for a silent member that runs behind a blocked link or a refused certificate.
@@ -97,47 +92,39 @@ impl Survey<'_> {
 
     /// Describes the disks that are nearly full. If they stop new allocations, they are one
     /// problem.
-    fn space_problems(&self) -> Vec<String> {
+    fn space_problems(&self) -> Vec<Problem> {
         let low = self.members.iter().filter_map(|(member, answer)| {
-            let free = answer.filter(|answer| answer.details.low_space)?.details.free_bytes;
-            Some(format!(
-                "member {} at {} is low on disk space: {free} bytes free for its data directory",
-                member.id, member.peer_endpoint
-            ))
+            let free_bytes = answer.filter(|answer| answer.details.low_space)?.details.free_bytes;
+            Some(LowDisk { member: member.id, peer: member.peer_endpoint.clone(), free_bytes })
         });
-        let mut problems: Vec<_> = low.collect();
 
-        let why = self.of_leader.map_or("", |leader| &leader.growth_refused);
-        if why.is_empty() {
-            return problems;
+        match self.of_leader.map_or("", |leader| &leader.growth_refused) {
+            "" => low.map(Problem::DiskLow).collect(),
+            why => vec![Problem::AllocationsRefused { low: low.collect(), why: why.into() }],
         }
-        problems.push(format!(
-            "disk nearly full: new allocations are refused; releases, confirmations and renewals \
-             still work ({why})"
-        ));
-        vec![problems.join("; ")]
     }
 
-    fn problems_of_running(&self, member: &v1::Member, own: &peer::ProbeResponse) -> Vec<String> {
+    fn problems_of_running(&self, member: &v1::Member, own: &peer::ProbeResponse) -> Vec<Problem> {
         let v1::Member { id, lag, .. } = member;
         let is_cut_off = self.connections.has_certificate_conflict(*id)
             || self.connections.reason(*id, Outcome::Unreachable).is_some();
-        if !own.local_problems.is_empty() || is_cut_off {
-            let mut problems = own.local_problems.clone();
+        if !own.local_problem_details.is_empty() || is_cut_off {
+            let mut problems = own.local_problem_details.clone();
             let not_replaced = self.of_leader.and_then(|leader| leader.not_replaced.get(id));
             if let (Some(problem), Some(why)) = (problems.first_mut(), not_replaced) {
-                *problem += &format!(". It is not replaced automatically, because {why}");
+                problem.text += &not_replaced_because(why);
             }
-            return problems;
+            return problems.into_iter().map(Problem::Reported).collect();
         }
 
-        if let Some(problem) = self.of_leader.and_then(|leader| leader.not_replicating.get(id)) {
-            vec![problem.clone()]
+        let verdict = self.of_leader.and_then(|leader| leader.not_replicating_details.get(id));
+        if let Some(problem) = verdict {
+            vec![Problem::Reported(problem.clone())]
         } else if own.recovering {
-            vec![format!("member {id} is still recovering its table after a restart")]
+            vec![Problem::MemberRecovers { member: *id }]
         } else if *lag > LAG_PROBLEM_ENTRIES {
             // The leader's verdict covers the stored entries, and this lag the applied ones.
-            vec![format!("member {id} is {lag} log entries behind")]
+            vec![Problem::MemberLags { member: *id, entries: *lag }]
         } else {
             Vec::new()
         }
@@ -153,6 +140,7 @@ mod tests {
     use portwarden_table::{State, WorkerSpec, apply};
 
     use super::*;
+    use crate::common::problem::{RefusedCertificate, Removal};
 
     /// Three members, of which the first one leads. The machine of member 3 has the worker `gpu3`.
     #[derive(Default)]
@@ -182,12 +170,12 @@ mod tests {
             peer::ConnectionCheck { certificate: format!("n{caller}"), attempts }
         }
 
-        fn only_problem(&self) -> String {
+        fn only_problem(&self) -> Problem {
             let mut state = State::default();
             let spec = WorkerSpec { address: "host3".into(), ..make::spec(&[], &[80]) };
             apply(&mut state, &ORIGIN, &make::register("gpu3", spec)).0.outcome.unwrap();
-            let worker = state.worker(&make::worker("gpu3")).unwrap();
-            let lost = LostWorker { worker, lost_for: Duration::ZERO };
+            let name = make::worker("gpu3");
+            let lost = LostWorker { name, allocations: 0, lost_for: Duration::ZERO };
             let mut lost = Vec::from_iter(self.is_worker_lost.then_some(lost));
 
             let members = [1, 2, 3].map(|id| v1::Member {
@@ -195,18 +183,18 @@ mod tests {
                 peer_endpoint: format!("host{id}:7701"),
                 ..Default::default()
             });
-            let answer = &peer::ProbeResponse {
+            let answer = peer::ProbeResponse {
                 state: "follower".into(),
                 live_leader: Some(1),
                 not_replicating: self.failures.iter().map(|(_, to, _)| (*to, "".into())).collect(),
                 ..Default::default()
             };
-            let report = &Report::from(answer.clone());
+            let report = &Report::from(answer);
             let answer_of = |id| (self.silent != Some(id)).then_some(report);
             let checked = (1..=3).filter(|id| self.silent.or(self.without_check) != Some(*id));
             let survey = Survey {
                 members: members.iter().map(|member| (member, answer_of(member.id))).collect(),
-                of_leader: Some(answer),
+                of_leader: Some(&report.details),
                 connections: &Connections(checked.map(|id| (id, self.check_of(id))).collect()),
             };
 
@@ -221,16 +209,14 @@ mod tests {
     fn dead_machine_is_one_problem_with_its_age_and_its_commands() {
         let failures = vec![(1, 3, Outcome::Unreachable), (2, 3, Outcome::Unreachable)];
         let mut scene = Scene { failures, silent: Some(3), ..Scene::default() };
-        assert!(scene.only_problem().ends_with("run `portwarden member remove 3`"));
+        let Problem::MemberUnreachable(down) = scene.only_problem() else { panic!("it runs") };
+        assert_eq!(down.silent_for, Duration::from_secs(180));
+        assert_eq!(down.removals, [Removal::Member(3)]);
 
         scene.is_worker_lost = true;
-        assert_eq!(
-            scene.only_problem(),
-            "member 3 at host3:7701 is unreachable (for at least 3 min: why), and its worker gpu3 \
-             is LOST. Start the node, or check its machine and the network. Only if the machine is \
-             off and will not return, run `portwarden member remove 3` and `portwarden worker \
-             remove gpu3 --force`"
-        );
+        let Problem::MemberUnreachable(down) = scene.only_problem() else { panic!("it runs") };
+        assert_eq!(down.worker.unwrap().name, make::worker("gpu3"));
+        assert_eq!(down.removals, [Removal::Member(3), Removal::Worker(make::worker("gpu3"))]);
     }
 
     #[test]
@@ -238,7 +224,8 @@ mod tests {
         for silent in [None, Some(3)] {
             let failures = vec![(1, 3, Outcome::Unreachable)];
             let problem = Scene { failures, silent, ..Scene::default() }.only_problem();
-            assert!(problem.starts_with("member 1 cannot call member 3 at host3"), "{problem}");
+            let Problem::LinksBlocked(links) = problem else { panic!("{problem:?}") };
+            assert_eq!(links.iter().map(|link| (link.caller, link.target)).collect_vec(), [(1, 3)]);
         }
     }
 
@@ -250,16 +237,28 @@ mod tests {
             (3, 1, Outcome::CallerCertificateRefused),
             (3, 2, Outcome::Unreachable),
         ];
-        let problem = Scene { failures, ..Scene::default() }.only_problem();
-        let refusal = ": members 1, 2 refuse the certificate n3 of member 3 (why). Repair";
-        assert!(problem.contains(refusal), "{problem}");
+        let (by, name) = ([1, 2].into(), Some("n3".into()));
+        let refused = vec![RefusedCertificate { by, holder: 3, name, why: "why".into() }];
+        assert_eq!(
+            Scene { failures, ..Scene::default() }.only_problem(),
+            Problem::CertificatesRefused { refused, silent_holder: None }
+        );
     }
 
     #[test]
     fn missing_evidence_is_a_problem() {
-        let problem = Scene { without_check: Some(2), ..Scene::default() }.only_problem();
-        assert!(problem.contains("has not checked its connections"), "{problem}");
-        let problem = Scene { silent: Some(2), ..Scene::default() }.only_problem();
-        assert!(problem.contains("has not responded in time"), "{problem}");
+        for (scene, missing) in [
+            (
+                Scene { without_check: Some(2), ..Scene::default() },
+                MissingEvidence::ConnectionCheck,
+            ),
+            (Scene { silent: Some(2), ..Scene::default() }, MissingEvidence::Response),
+        ] {
+            let peer = "host2:7701".into();
+            assert_eq!(
+                scene.only_problem(),
+                Problem::MemberNotChecked { member: 2, peer, missing }
+            );
+        }
     }
 }

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use itertools::Itertools as _;
-use portwarden_proto::{peer, v1};
+use portwarden_proto::{MemberRole, MemberState, peer, v1};
 use portwarden_raft::{Member, Membership, NodeId};
 use portwarden_table::{FEATURE_LEVEL, Request, Sizing, State};
 use tokio::time::Instant;
@@ -30,11 +30,12 @@ use tokio::time::Instant;
 use self::avoided::AvoidedPlaces;
 use self::connections::Connections;
 use self::lost_workers::LostWorkers;
-use self::machines::{LostWorker, Machines};
+use self::machines::Machines;
 use self::members::Survey;
 use self::own_state::OwnState;
 use self::table_stats::{StatsSource, TableStats};
 use crate::common::outcome::Deadline;
+use crate::common::problem::{LostWorker, Problem, Reached, SignOfLeader};
 use crate::common::wall_clock::wall_clock;
 use crate::membership::machines::name_of;
 use crate::membership::probe::{PROBE_TIMEOUT, Prober};
@@ -100,17 +101,17 @@ impl StatusReporter {
         }
         problems.extend(survey.problems(&machines, &mut lost));
         if configs.len() > 1 {
-            problems.push("the membership is being changed (joint configuration)".into());
+            problems.push(Problem::JointConfiguration);
         } else if leader.is_some()
             && self.replica.metrics().committed_membership_config.log_id() < membership.log_id()
         {
-            problems.push("the membership is being changed (not committed yet)".into());
+            problems.push(Problem::MembershipNotCommitted);
         }
         if problems.is_empty() {
             problems.extend(survey.missing_evidence());
         }
 
-        let mut of_table = lost.iter().map(|lost| machines.worker_problem(lost)).collect_vec();
+        let mut of_table = lost.into_iter().map(|lost| machines.worker_problem(lost)).collect_vec();
         of_table.extend(self.table_problems(&table.state, &stats, of_leader));
 
         let mut notes = notes(self.has_tls, &answers);
@@ -119,12 +120,10 @@ impl StatusReporter {
         }
         notes.extend(self.avoided.notes(&table.state, wall_clock()));
 
-        v1::StatusResponse {
+        let mut status = v1::StatusResponse {
             cluster_id: self.replica.cluster_id().unwrap_or_default().to_string(),
             leader: leader.unwrap_or(0),
             revision: table.state.revision.0,
-            problems: problems.into_iter().chain(of_table.clone()).unique().collect(),
-            table_problems: of_table,
             notes,
             members,
             node: self.replica.id(),
@@ -135,9 +134,10 @@ impl StatusReporter {
             feature_level: table.state.feature_level,
             sizing: sizing_message(&table.state),
             version: env!("CARGO_PKG_VERSION").into(),
-            caller: String::new(),
-            caller_role: String::new(),
-        }
+            ..Default::default()
+        };
+        status.set_problems(problem_messages(problems, of_table));
+        status
     }
 
     async fn survey<'a>(
@@ -224,17 +224,18 @@ impl StatusReporter {
     }
 
     /// Returns the first lost workers. It omits those whose agents report why they cannot sample.
-    fn silent_workers<'a>(
+    fn silent_workers(
         &self,
-        state: &'a State,
+        state: &State,
         stats: &TableStats,
         of_leader: Option<&peer::ProbeResponse>,
-    ) -> Vec<LostWorker<'a>> {
+    ) -> Vec<LostWorker> {
         let unsampled = of_leader.map_or(&[][..], |leader| &leader.unsampled_workers);
         let silent = stats.lost.iter().filter(|name| !unsampled.contains(&name.to_string()));
         let workers = silent.filter_map(|name| {
             let lost_for = self.lost_workers.lost_for(name);
-            Some(LostWorker { worker: state.worker(name)?, lost_for })
+            let allocations = state.worker(name)?.allocations.len();
+            Some(LostWorker { name: name.clone(), allocations, lost_for })
         });
         workers.collect()
     }
@@ -246,25 +247,31 @@ impl StatusReporter {
         state: &State,
         stats: &TableStats,
         of_leader: Option<&peer::ProbeResponse>,
-    ) -> Vec<String> {
+    ) -> Vec<Problem> {
         let mut problems = stats.problems();
         let level = state.feature_level;
         if level < FEATURE_LEVEL && self.replica.is_bootstrapped() {
-            problems.push(format!(
-                "the cluster has feature level {level}, and this version supports {FEATURE_LEVEL}: \
-                 once all members run it, raise the level with `portwarden member \
-                 set-feature-level {FEATURE_LEVEL}`"
-            ));
+            problems.push(Problem::FeatureLevelOutdated { level });
         }
 
         problems.extend(queue_problem(state));
-        problems.extend(state.full_accounts().take(ACCOUNTS_NAMED_MAX));
+        for (account, text) in state.full_accounts().take(ACCOUNTS_NAMED_MAX) {
+            problems.push(Problem::AccountAtLimit { account: account.into(), text });
+        }
         problems.extend(self.throttle.problems());
         if let Some(leader) = of_leader {
-            problems.extend_from_slice(&leader.problems);
+            problems.extend(leader.problem_details.iter().cloned().map(Problem::Reported));
         }
-        problems.into_iter().unique().collect()
+        problems
     }
+}
+
+/// Several members can report the same problem, which is listed once.
+fn problem_messages(of_members: Vec<Problem>, of_table: Vec<Problem>) -> Vec<v1::Problem> {
+    let of_members = of_members.into_iter().map(v1::Problem::from);
+    let of_table =
+        of_table.into_iter().map(|problem| v1::Problem { concerns_table: true, ..problem.into() });
+    of_members.chain(of_table).unique_by(|problem| problem.text.clone()).collect()
 }
 
 /// Returns the request that has waited for longest, and for how long.
@@ -274,11 +281,9 @@ pub(crate) fn oldest_request(state: &State) -> Option<(&Request, Duration)> {
 }
 
 /// Describes a request that has waited for too long.
-fn queue_problem(state: &State) -> Option<String> {
-    let (request, age) = oldest_request(state).filter(|(_, age)| *age > LONG_WAIT)?;
-    let name = request.name();
-    let hours = age.as_secs() / 3600;
-    Some(format!("{name} has waited in the queue for {hours} h; `portwarden queue` shows why"))
+fn queue_problem(state: &State) -> Option<Problem> {
+    let (request, waited) = oldest_request(state).filter(|(_, waited)| *waited > LONG_WAIT)?;
+    Some(Problem::RequestWaits { request: request.name().clone(), waited })
 }
 
 /// Returns what is known about a member without contacting it.
@@ -287,7 +292,7 @@ fn member_message(state: &State, id: NodeId, member: &Member, is_voter: bool) ->
     v1::Member {
         id,
         name: name_of(state.certificates(), member).into(),
-        role: if is_voter { "voter" } else { "learner" }.into(),
+        role: if is_voter { MemberRole::Voter } else { MemberRole::Learner }.name().into(),
         endpoint: member.client.clone(),
         peer_endpoint: member.peer.clone(),
         pending,
@@ -337,11 +342,12 @@ fn member_messages(
         let applied = answer.as_ref().map_or(0, |a| a.details.applied);
         members.push(v1::Member {
             state: match answer.as_ref().map(|a| a.role) {
-                None => "unreachable",
-                Some(Role::Leader) if leader == Some(id) => "leader",
-                Some(Role::Candidate) => "candidate",
-                Some(_) => "follower",
+                None => MemberState::Unreachable,
+                Some(Role::Leader) if leader == Some(id) => MemberState::Leader,
+                Some(Role::Candidate) => MemberState::Candidate,
+                Some(_) => MemberState::Follower,
             }
+            .name()
             .into(),
             // A node that was restarted may have a new client address that is not in the
             // membership yet.
@@ -426,17 +432,17 @@ fn expiry_note(id: NodeId, expires_at_ms: u64, now_ms: u64) -> Option<String> {
     Some(format!("the certificate of member {id} {when}; replace its files, without a restart"))
 }
 
-/// Describes a sign that the cluster has a leader with a majority. The response of that leader
+/// Returns a sign that the cluster has a leader with a majority. The response of that leader
 /// itself overrides those of its followers.
-fn sign_of_leader(answers: &Answers<'_>) -> Option<String> {
+fn sign_of_leader(answers: &Answers<'_>) -> Option<SignOfLeader> {
     answers.iter().find_map(|(id, _, answer)| {
         let leader = answer.as_ref()?.live_leader?;
         if leader == *id {
-            Some(format!("member {id} reports that it leads a majority"))
+            Some(SignOfLeader::Leads { leader })
         } else if has_responded(answers, leader) {
             None
         } else {
-            Some(format!("member {id} has just had a heartbeat from leader {leader}"))
+            Some(SignOfLeader::Heartbeat { follower: *id, leader })
         }
     })
 }
@@ -444,7 +450,7 @@ fn sign_of_leader(answers: &Answers<'_>) -> Option<String> {
 /// Whether the leader counts a member as healthy. For the leader itself, its heartbeats count.
 fn was_healthy(answers: &Answers<'_>, member: NodeId) -> bool {
     match answer_of(answers, find_leader(answers)) {
-        Some(leader) => !leader.not_replicating.contains_key(&member),
+        Some(leader) => !leader.not_replicating_details.contains_key(&member),
         None => {
             let mut reports = answers.iter().flat_map(|(.., answer)| answer);
             reports.any(|report| report.live_leader == Some(member))
@@ -466,43 +472,28 @@ fn leadership(
     own: NodeId,
     answers: &Answers<'_>,
     configs: &[BTreeSet<NodeId>],
-) -> (Option<NodeId>, Option<String>) {
+) -> (Option<NodeId>, Option<Problem>) {
     if answers.is_empty() {
-        let problem = "the cluster has not begun: waiting for all nodes of --initial-cluster";
-        return (None, Some(problem.into()));
+        return (None, Some(Problem::NotBootstrapped));
     }
 
-    let count = |voters: &BTreeSet<NodeId>| {
-        (voters.iter().filter(|id| has_responded(answers, **id)).count(), voters.len())
+    let count = |voters: &BTreeSet<NodeId>| Reached {
+        live: voters.iter().filter(|id| has_responded(answers, **id)).count(),
+        voters: voters.len(),
     };
-    let lacking = configs.iter().map(count).find(|(live, voters)| live * 2 <= *voters);
+    let lacking = configs.iter().map(count).find(|reached| reached.live * 2 <= reached.voters);
     let leader = find_leader(answers);
     if lacking.is_none() && leader.is_some() {
         return (leader, None);
     }
 
     if let Some(sign) = sign_of_leader(answers) {
-        let seen = match lacking {
-            Some((live, voters)) => format!("reaches only {live} of {voters} voters"),
-            None => "reaches no leader".into(),
-        };
-        let problem = format!(
-            "member {own} {seen}, but {sign}; the cluster may still serve, so check the links of \
-             member {own}"
-        );
-        return (leader, Some(problem));
+        return (leader, Some(Problem::CutOff { own, reached: lacking, sign }));
     }
-
-    let problem = match lacking {
-        Some((live, voters)) => format!(
-            "no quorum: {live} of {voters} voters can be reached; this is the view of member \
-             {own}, so first check that it is not partitioned. Then start the others at their \
-             recorded addresses, because a new address needs a quorum. Use `portwarden recover` \
-             only if they are lost permanently"
-        ),
-        None => "no leader: no reachable member reports one; an election may be in progress".into(),
-    };
-    (None, Some(problem))
+    match lacking {
+        Some(reached) => (None, Some(Problem::NoQuorum { own, reached })),
+        None => (None, Some(Problem::NoLeader)),
+    }
 }
 
 #[cfg(test)]
@@ -511,7 +502,7 @@ mod tests {
 
     /// Returns the leader and the problem in the status of member 1. Each voter reports a live
     /// leader, or does not respond.
-    fn seen_by_first(leads: NodeId, reports: &[Option<NodeId>]) -> (Option<NodeId>, String) {
+    fn seen_by_first(leads: NodeId, reports: &[Option<NodeId>]) -> (Option<NodeId>, Problem) {
         let member = Member::default();
         let answer = |id, live_leader| peer::ProbeResponse {
             state: if id == leads { "leader" } else { "follower" }.into(),
@@ -525,34 +516,32 @@ mod tests {
 
         let voters = answers.iter().map(|(id, ..)| *id).collect();
         let (leader, problem) = leadership(1, &answers, &[voters]);
-        (leader, problem.unwrap_or_default())
+        (leader, problem.unwrap())
     }
 
     #[test]
     fn cut_link_to_the_leader_is_no_election() {
         let (_, problem) = seen_by_first(3, &[Some(0), Some(3), None]);
-        assert!(
-            problem.contains("but member 2 has just had a heartbeat from leader 3"),
-            "{problem}"
-        );
+        let sign = SignOfLeader::Heartbeat { follower: 2, leader: 3 };
+        assert_eq!(problem, Problem::CutOff { own: 1, reached: None, sign });
 
         let (_, problem) = seen_by_first(3, &[Some(0), Some(0), None]);
-        assert!(problem.starts_with("no leader"), "{problem}");
+        assert_eq!(problem, Problem::NoLeader);
     }
 
     #[test]
     fn hub_that_leads_has_a_quorum() {
         let (leader, problem) = seen_by_first(2, &[Some(2), Some(2), None, None, None]);
         assert_eq!(leader, Some(2));
-        assert!(problem.contains("2 of 5 voters, but member 2 reports that it leads"), "{problem}");
-        assert!(!problem.contains("recover"), "{problem}");
+        let (reached, sign) = (Reached { live: 2, voters: 5 }, SignOfLeader::Leads { leader: 2 });
+        assert_eq!(problem, Problem::CutOff { own: 1, reached: Some(reached), sign });
     }
 
     #[test]
     fn leader_without_a_quorum_is_not_shown() {
         let (leader, problem) = seen_by_first(2, &[Some(2), Some(0), None, None, None]);
         assert_eq!(leader, None);
-        assert!(problem.starts_with("no quorum: 2 of 5"), "{problem}");
+        assert_eq!(problem, Problem::NoQuorum { own: 1, reached: Reached { live: 2, voters: 5 } });
     }
 
     /// Otherwise `status --check --members` would fail between two steps of an upgrade.
@@ -605,12 +594,17 @@ mod tests {
             for command in first.iter().chain(last) {
                 apply(&mut state, &Origin { at, ..ORIGIN }, command).0.outcome.unwrap();
             }
-            queue_problem(&state).into_iter().chain(TableStats::of(&state).problems()).join("\n")
+            queue_problem(&state).into_iter().chain(TableStats::of(&state).problems()).collect_vec()
         };
-        assert_eq!(problems(LONG_WAIT / 2, &[]), "");
-        assert!(problems(LONG_WAIT * 2, &[]).starts_with("b has waited in the queue for "));
-        let text = problems(Duration::ZERO, &[make::mark_overdue("a", Token(3))]);
-        assert!(text.starts_with("a of @anonymous on worker w was asked to end"), "{text}");
+        assert_eq!(problems(LONG_WAIT / 2, &[]), []);
+
+        let found = problems(LONG_WAIT * 2, &[]);
+        let [Problem::RequestWaits { request, .. }] = &found[..] else { panic!("{found:?}") };
+        assert_eq!(request.as_str(), "b");
+
+        let found = problems(Duration::ZERO, &[make::mark_overdue("a", Token(3))]);
+        let [Problem::AllocationOverdue(holder)] = &found[..] else { panic!("{found:?}") };
+        assert_eq!(holder.name.as_str(), "a");
     }
 
     #[test]

@@ -17,6 +17,7 @@ use portwarden_util::spawn_blocking;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use crate::common::problem::{Holder, Problem};
 use crate::replica::Replica;
 use crate::replica::last_change::LastChange;
 
@@ -48,39 +49,31 @@ pub(crate) struct TableStats {
     quarantined_by_operators: u64,
     /// Free, but reserved for waiting requests.
     idle: Usage,
-    /// An example of a quarantined GPU, with the reason.
-    quarantined_gpu: Option<String>,
+    /// An example of a quarantined GPU: its worker, its index and the reason.
+    quarantined_gpu: Option<(WorkerName, u32, String)>,
     /// The number of held GPUs that are idle while requests wait for them.
     idle_held_gpus: u64,
-    /// An example of such a GPU, with its holder and the way out.
-    idle_held_gpu: Option<String>,
+    /// An example of such a GPU: its index and its holder.
+    idle_held_gpu: Option<(u32, Holder)>,
     /// The first lost workers by name.
     pub lost: Vec<WorkerName>,
     /// An example of an unverified worker.
     unverified: Option<WorkerName>,
     /// The problems of the allocations that should have ended.
-    overdue: Vec<String>,
+    overdue: Vec<Problem>,
 }
 
-/// A number of port ranges, with the description of one as an example.
+/// A number of port ranges, with the worker and the name of one as an example.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct Ranges {
     count: u64,
-    example: Option<String>,
+    example: Option<(WorkerName, String)>,
 }
 
 impl Ranges {
     fn add(&mut self, worker: &WorkerName, pool: &Pool) {
         self.count += 1;
-        self.example.get_or_insert_with(|| format!("range {} of worker {worker}", pool.name));
-    }
-
-    fn problem(&self, how: &str) -> Option<String> {
-        let example = self.example.as_ref()?;
-        Some(match self.count {
-            1 => format!("{example} is {how}"),
-            count => format!("{count} ranges are {how}, for example {example}"),
-        })
+        self.example.get_or_insert_with(|| (worker.clone(), pool.name.to_string()));
     }
 }
 
@@ -132,7 +125,7 @@ impl TableStats {
                     stats.quarantined_gpus += 1;
                     stats.quarantined_by_operators += u64::from(*source == Source::Operator);
                     stats.quarantined_gpu.get_or_insert_with(|| {
-                        format!("GPU {} of worker {} ({reason})", gpu.index, worker.name)
+                        (worker.name.clone(), gpu.index, reason.to_string())
                     });
                 } else if gpu.is_idle() && !worker.has_foreign_use(gpu) {
                     stats.load.free_gpus += 1;
@@ -147,53 +140,40 @@ impl TableStats {
     fn count_if_idle(&mut self, state: &State, gpu: &Gpu) {
         let mut holders = gpu.holders().filter_map(|(name, _)| state.allocation(name));
         let Some(held) = holders.find(|held| held.notice.is_some()) else { return };
-        let name = held.name();
-        let owner = held.owner.short();
         self.idle_held_gpus += 1;
-        self.idle_held_gpu.get_or_insert_with(|| {
-            format!(
-                "GPU {} of worker {}, held by {name} of {owner}; ask the owner, run `portwarden \
-                 stop {name}`, or set a limit with `portwarden quota set --max-idle`",
-                gpu.index, held.worker
-            )
-        });
+        self.idle_held_gpu.get_or_insert_with(|| (gpu.index, Holder::of(held)));
     }
 
     /// Describes everything that an operator should check, except for the workers in `lost`.
-    pub fn problems(&self) -> Vec<String> {
-        let lost = self.workers[WorkerPhase::Lost as usize];
-        let lost = (lost > self.lost.len() as u64).then(|| {
-            format!("{lost} workers are LOST in total; `portwarden worker list` shows them")
-        });
-        let unverified = self.unverified.as_ref().map(|example| {
-            let subject = match self.workers[WorkerPhase::Unverified as usize] {
-                1 => format!("worker {example} is UNVERIFIED"),
-                count => format!("{count} workers are UNVERIFIED, for example {example}"),
-            };
-            format!(
-                "{subject}: it grants nothing until an agent has checked its ports and GPUs; if \
-                 none can, run `portwarden worker verify {example}`"
-            )
-        });
+    pub fn problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
 
-        [
-            lost,
-            unverified,
-            self.full.problem("full"),
-            self.nearly_full.problem("nearly full"),
-            self.quarantined_gpu.as_ref().map(|example| match self.quarantined_gpus {
-                1 => format!("{example} is quarantined"),
-                count => format!("{count} GPUs are quarantined, for example {example}"),
-            }),
-            self.idle_held_gpu.as_ref().map(|example| match self.idle_held_gpus {
-                1 => format!("a request waits for an idle GPU: {example}"),
-                count => format!("requests wait for {count} idle GPUs, for example {example}"),
-            }),
-        ]
-        .into_iter()
-        .flatten()
-        .chain(self.overdue.iter().cloned())
-        .collect()
+        let count = self.workers[WorkerPhase::Lost as usize];
+        if count > self.lost.len() as u64 {
+            problems.push(Problem::ManyWorkersLost { count });
+        }
+        if let Some(worker) = self.unverified.clone() {
+            let count = self.workers[WorkerPhase::Unverified as usize];
+            problems.push(Problem::WorkersUnverified { count, worker });
+        }
+
+        if let Ranges { count, example: Some((worker, range)) } = self.full.clone() {
+            problems.push(Problem::RangesFull { count, worker, range });
+        }
+        if let Ranges { count, example: Some((worker, range)) } = self.nearly_full.clone() {
+            problems.push(Problem::RangesNearlyFull { count, worker, range });
+        }
+
+        if let Some((worker, gpu, reason)) = self.quarantined_gpu.clone() {
+            let count = self.quarantined_gpus;
+            problems.push(Problem::GpusQuarantined { count, worker, gpu, reason });
+        }
+        if let Some((gpu, holder)) = self.idle_held_gpu.clone() {
+            problems.push(Problem::GpusIdle { count: self.idle_held_gpus, gpu, holder });
+        }
+
+        problems.extend_from_slice(&self.overdue);
+        problems
     }
 
     /// Updates the metrics of this node.
@@ -233,28 +213,21 @@ impl TableStats {
 
 /// Describes the allocations that have not ended in time. Every program with a GPU lingers while it
 /// shuts down, which is no problem. On a lost worker, the worker is the problem.
-fn overdue_problems(state: &State) -> Vec<String> {
+fn overdue_problems(state: &State) -> Vec<Problem> {
     let counts = |held: &Allocation| held.overdue && !held.observed.worker_lost;
     let mut problems = Vec::new();
 
     let mut lingering = state.lingering().filter(|held| counts(held));
     if let Some(example) = lingering.next() {
-        let (name, worker) = (example.name(), &example.worker);
-        let subject = match 1 + lingering.count() {
-            1 => format!("{name} on worker {worker} is LINGERING"),
-            all => {
-                format!("{all} allocations are LINGERING, for example {name} on worker {worker}")
-            }
-        };
-        problems.push(format!("{subject} ({})", example.lingering_reason().unwrap_or_default()));
+        problems.push(Problem::AllocationsLinger {
+            count: 1 + lingering.count() as u64,
+            holder: Holder::of(example),
+            reason: example.lingering_reason().unwrap_or_default().into(),
+        });
     }
 
     if let Some(held) = state.overdue().find(|held| counts(held)) {
-        let (name, worker, owner) = (held.name(), &held.worker, held.owner.short());
-        problems.push(format!(
-            "{name} of {owner} on worker {worker} was asked to end, and has not ended in time; end \
-             its processes there"
-        ));
+        problems.push(Problem::AllocationOverdue(Holder::of(held)));
     }
     problems
 }
@@ -346,18 +319,18 @@ mod tests {
         register(&mut state, "a", 20);
         register(&mut state, "b", 20);
         register(&mut state, "c", 20);
-        assert_eq!(TableStats::of(&state).problems(), [""; 0]);
+        assert_eq!(TableStats::of(&state).problems(), []);
         take(&mut state, "a", "x", 20);
         take(&mut state, "b", "y", 19);
         let stats = TableStats::of(&state);
         assert_eq!((stats.held, stats.free), (39, 21));
-        assert_eq!(
-            stats.problems(),
-            ["range service of worker a is full", "range service of worker b is nearly full"]
-        );
+        let range = || "service".to_string();
+        let full = |count| Problem::RangesFull { count, worker: make::worker("a"), range: range() };
+        let nearly_full =
+            Problem::RangesNearlyFull { count: 1, worker: make::worker("b"), range: range() };
+        assert_eq!(stats.problems(), [full(1), nearly_full]);
         take(&mut state, "b", "z", 1);
-        let problems = TableStats::of(&state).problems();
-        assert_eq!(problems, ["2 ranges are full, for example range service of worker a"]);
+        assert_eq!(TableStats::of(&state).problems(), [full(2)]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -37,15 +37,18 @@ impl State {
         self.indexes.accounts.get(account, cap) + self.queue.accounts.get(account, cap)
     }
 
-    /// Describes each cap of which an account has used 95 %. A gang can be refused before the cap
-    /// is reached exactly.
-    pub fn full_accounts(&self) -> impl Iterator<Item = String> {
+    /// Describes each cap of which an account has used 95 %, after the name of that account. A gang
+    /// can be refused before the cap is reached exactly.
+    pub fn full_accounts(&self) -> impl Iterator<Item = (&str, String)> {
         let counted = self.indexes.accounts.keys().merge(self.queue.accounts.keys());
         counted.dedup().filter_map(|(account, cap)| {
             let have = self.account_count(account, *cap);
             let (what, limit) = cap.limit();
             (have * 100 >= limit * 95).then(|| {
-                format!("{account} has {have} {what}; the limit of an ordinary account is {limit}")
+                let text = format!(
+                    "{account} has {have} {what}; the limit of an ordinary account is {limit}"
+                );
+                (&**account, text)
             })
         })
     }

@@ -55,7 +55,7 @@ fn only_ordinary_users_have_a_limit_of_leases() {
     t.state = rebuilt(&t.state).unwrap();
     let refusal = t.apply_from(&ann, grant_lease(1000)).unwrap_err();
     assert_eq!(refusal.to_string(), "ann has reached its limit of leases, which is 2000");
-    assert!(t.state.full_accounts().any(|text| text.starts_with("unix:ann has 2000 leases")));
+    assert!(t.state.full_accounts().any(|(_, text)| text.starts_with("unix:ann has 2000 leases")));
     t.apply_from(&origin_of("unix:bob"), grant_lease(1000)).unwrap();
     t.ok(revoke(LeaseId(1)));
     t.apply_from(&ann, grant_lease(1000)).unwrap();

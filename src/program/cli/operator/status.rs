@@ -8,6 +8,7 @@ use futures::future::join_all;
 use itertools::Itertools as _;
 use portwarden_client::{Client, Options};
 use portwarden_proto::v1;
+use portwarden_proto::v1::problem::Kind;
 use tonic::Code;
 
 use crate::error::exit_with;
@@ -46,12 +47,12 @@ pub struct Args {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let mut status = globals.client()?.status().await?;
     let of_endpoints = two_clusters(&status, clusters_of_endpoints(&globals, &status).await?);
-    status.problems.splice(..0, of_endpoints);
+    status.set_problems(of_endpoints.into_iter().chain(status.problem_details.clone()).collect());
     status.notes.extend(portwarden_enforce::notices());
 
     output::print(globals.output, &output::Status(&status), || text(&status, globals.output))?;
-    let counts = |problem: &String| !args.members || !status.table_problems.contains(problem);
-    let failed = args.check && status.problems.iter().any(counts);
+    let counts = |problem: &v1::Problem| !args.members || !problem.concerns_table;
+    let failed = args.check && status.problem_details.iter().any(counts);
     exit_with(failed.into())
 }
 
@@ -99,23 +100,24 @@ async fn clusters_of_endpoints(
     Ok(clusters)
 }
 
-/// Describes endpoints of different clusters, unless the nodes have reported the other clusters.
-fn two_clusters(status: &v1::StatusResponse, clusters: Clusters) -> Option<String> {
-    let is_known = |id: &String| {
-        *id == status.cluster_id || status.problems.iter().any(|problem| problem.contains(id))
-    };
-    if clusters.len() < 2 || clusters.keys().all(is_known) {
+/// Describes endpoints of different clusters, unless the nodes have reported another cluster.
+fn two_clusters(status: &v1::StatusResponse, clusters: Clusters) -> Option<v1::Problem> {
+    let mut kinds = status.problem_details.iter().map(v1::Problem::kind);
+    let is_reported = kinds.any(|kind| matches!(kind, Kind::TwoClusters | Kind::PredecessorRuns));
+    if clusters.len() < 2 || is_reported {
         return None;
     }
 
     let mut clusters = clusters.iter().map(|(id, at)| format!("{id} [{}]", at.join(", ")));
-    Some(format!(
-        "the endpoints belong to two clusters, which may grant the same ports and GPUs: {}. \
-         If a node has lost its data and founded a new cluster, stop it, and remove its id with \
-         `portwarden member remove`. Then start it with an empty data directory, --join and a new \
-         --id. Otherwise correct --endpoints",
+    let text = format!(
+        "the endpoints belong to two clusters, which may grant the same ports and GPUs: {}",
         clusters.join("; ")
-    ))
+    );
+    let advice = "If a node has lost its data and founded a new cluster, stop it, and remove its \
+                  id with `portwarden member remove`. Then start it with another data directory, \
+                  --join and a new --id. Otherwise correct --endpoints.";
+    let kind = Kind::TwoClusters.into();
+    Some(v1::Problem { kind, text, advice: advice.into(), ..Default::default() })
 }
 
 fn text(status: &v1::StatusResponse, format: Format) -> String {

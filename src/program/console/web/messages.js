@@ -66,6 +66,14 @@ export function toWorker({ name, phase, phaseBefore, spec, gpus, ranges }) {
   };
 }
 
+/** A node of version 0.7.0 sends its problems only as text, without a subject and advice. */
+export function toStatus(json) {
+  const problems = json.problemDetails ?? (json.problems ?? []).map((text) => ({ text }));
+  return { ...json, members: (json.members ?? []).map(toMember), problems, notes: json.notes ?? [] };
+}
+
+const toMember = (json) => ({ ...json, isVoter: json.role === "voter", isReachable: json.state !== "unreachable" });
+
 export function toUsage(json) {
   const gpus = each(json.gpus, "index", "usedBytes", "idleMs");
   const withLists = (gpu) => ({

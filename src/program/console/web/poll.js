@@ -4,7 +4,7 @@
 // Data is loaded again as long as a page asks for it. An error replaces the value, so an old value never looks current.
 
 import { call, itemsOf, listPages } from "./api.js";
-import { toRecord, toRequest, toUsage, withNumbers } from "./messages.js";
+import { toRecord, toRequest, toStatus, toUsage, withNumbers } from "./messages.js";
 
 const INTERVAL_MS = 2000;
 const LATE_MS = 6000;
@@ -50,8 +50,7 @@ function poll(key, load, intervalMs = INTERVAL_MS) {
   return entry.result;
 }
 
-export const status = () =>
-  poll("status", async () => ({ members: [], problems: [], notes: [], ...(await call("Cluster/Status")) }));
+export const status = () => poll("status", async () => toStatus(await call("Cluster/Status")));
 
 /** Whether the current request for the status takes so long that the last result is outdated. */
 export function isStatusLate() {

@@ -206,7 +206,7 @@ impl Relay {
         let is_admin = administers(uid.into());
         let _permits = match self.accounts.enter(&account, uid) {
             Ok(permits) => permits,
-            Err(why) => return self.refuse(client, why).await,
+            Err(why) => return self.refuse(client, &account, why).await,
         };
         let limited = (!is_admin).then_some(&*account);
 
@@ -277,13 +277,19 @@ impl Relay {
         {
             let name = &account.name;
             let kib = ACCOUNT_SENT_PER_SECOND_MAX_BYTES >> 10;
-            own.node.report_limit(format!("{name} is slowed to {kib} KiB of requests a second"));
+            own.node
+                .report_limit(name, format!("{name} is slowed to {kib} KiB of requests a second"));
         }
     }
 
-    async fn refuse(&self, client: UnixStream, why: String) -> anyhow::Result<()> {
+    async fn refuse(
+        &self,
+        client: UnixStream,
+        account: &Account,
+        why: String,
+    ) -> anyhow::Result<()> {
         if let Some(own) = &self.own {
-            own.node.report_limit(why.clone());
+            own.node.report_limit(&account.name, why.clone());
         }
         let _refusal = self.refusals.try_acquire()?;
         refuse(client, &why).await?;

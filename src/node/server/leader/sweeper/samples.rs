@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::evidence::{Drift, SampleContext, WorkerEvidence, attributed_gpus};
 use super::usage::{Measurement, Measurements};
+use crate::common::problem::Problem;
 
 /// Maximum number of allocations with closed ports that the status names, and of problems of single
 /// workers.
@@ -55,7 +56,7 @@ struct WorkerSamples {
     /// The allocations that no evidence can end.
     unprovable: Vec<InstanceName>,
     /// The other problems that the last sample shows.
-    reported: Vec<String>,
+    reported: Vec<Problem>,
     /// Commands that follow from an earlier sample are being proposed. Until then no further ones
     /// are.
     proposing: bool,
@@ -64,7 +65,7 @@ struct WorkerSamples {
 
 /// The part of the status that follows from the recent samples.
 pub(crate) struct Findings {
-    pub problems: Vec<String>,
+    pub problems: Vec<Problem>,
     pub notes: Vec<String>,
     /// The first workers whose agents report, but cannot sample their hosts.
     pub unsampled_workers: Vec<String>,
@@ -103,19 +104,21 @@ impl Sweeps {
         (count > 0).then(|| format!("drift: agents report {count} managed ports that are {what}"))
     }
 
-    pub(super) fn problems(&self) -> Vec<String> {
-        let taken = "held, but in use by a process other than the holder's";
-        let mut problems =
-            Vec::from_iter(self.describe_drift(|drift| drift.held_by_another, taken));
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
 
-        let mut unprovable = self.recent().flat_map(|(_, samples)| &samples.unprovable).peekable();
-        if let Some(&first) = unprovable.peek() {
-            problems.push(format!(
-                "these allocations show no sign of life, but their agents cannot prove that they \
-                 have ended{}; only if the program of {first} has ended or its machine is off, run \
-                 `portwarden release {first} --force --now`",
-                listed(unprovable, UNPROVABLE_NAMED_MAX)
-            ));
+        let taken = self.recent().map(|(worker, samples)| (worker, samples.drift.held_by_another));
+        let mut taken = taken.filter(|(_, count)| *count > 0).peekable();
+        if let Some(&(worker, _)) = taken.peek() {
+            let count = taken.map(|(_, count)| count).sum();
+            problems.push(Problem::PortsTaken { count, worker: worker.clone() });
+        }
+
+        let mut unprovable = self.recent().flat_map(|(_, samples)| &samples.unprovable).cloned();
+        if let Some(first) = unprovable.next() {
+            let others = unprovable.by_ref().take(UNPROVABLE_NAMED_MAX - 1).collect();
+            let has_more = unprovable.next().is_some();
+            problems.push(Problem::EndsUnprovable { first, others, has_more });
         }
 
         let reported = self.recent().flat_map(|(_, samples)| &samples.reported);
@@ -128,7 +131,7 @@ impl Sweeps {
     pub(super) fn notes(&self) -> Vec<String> {
         let closed = format!(
             "held and BOUND, but no process listens on them at the worker's address{}",
-            listed(self.recent().flat_map(|(_, samples)| &samples.closed), NAMED_MAX)
+            listed(self.recent().flat_map(|(_, samples)| &samples.closed))
         );
         let unknown = "in use, but not held by any allocation";
 
@@ -240,34 +243,40 @@ impl Sweeps {
     }
 }
 
-/// Lists the first `max` names for the end of a sentence, as in `: a, b and more`. Empty if there
+/// Lists the first names for the end of a sentence, as in `: a, b and more`. Empty if there
 /// are no names.
-fn listed<'a>(mut names: impl Iterator<Item = &'a InstanceName>, max: usize) -> String {
-    let first = names.by_ref().take(max).join(", ");
+fn listed<'a>(mut names: impl Iterator<Item = &'a InstanceName>) -> String {
+    let first = names.by_ref().take(NAMED_MAX).join(", ");
     let more = if names.next().is_some() { " and more" } else { "" };
     if first.is_empty() { first } else { format!(": {first}{more}") }
 }
 
 /// Describes the problems of a worker that its sample shows: a lasting unknown, foreign processes
 /// on granted GPUs, the agent's own findings about GPUs, and gaps in the enforcement.
-fn reported_problems(context: SampleContext<'_>) -> Vec<String> {
-    let SampleContext { worker, sample, .. } = context;
-    let unknown = Some(&sample.unknown).filter(|unknown| !unknown.is_empty());
-    let unknown = unknown.map(|what| format!("the agent of worker {} {what}", worker.name));
-    let foreign = attributed_gpus(context).filter_map(|(gpu, seen)| {
-        let (holder, _) = gpu.holders().next()?;
-        let process = seen.foreign_compute()?;
-        Some(format!(
-            "foreign {process} uses GPU {} of worker {}, which is granted to {holder}; ask its \
-             user to end it, and to start it with `portwarden run`",
-            gpu.index, worker.name
-        ))
-    });
-    let gaps = sample.enforcement_problems.iter();
-    let gaps = gaps.map(|what| format!("enforcement on worker {}: {what}", worker.name));
-    let of_gpus =
-        sample.gpu_problems.iter().map(|what| format!("on worker {}, {what}", worker.name));
-    unknown.into_iter().chain(foreign).chain(of_gpus).chain(gaps).collect()
+fn reported_problems(context: SampleContext<'_>) -> Vec<Problem> {
+    let sample = context.sample;
+    let worker = || context.worker.name.clone();
+    let mut problems = Vec::new();
+
+    if !sample.unknown.is_empty() {
+        let what = sample.unknown.clone();
+        problems.push(Problem::AgentCannotObserve { worker: worker(), what });
+    }
+    for (gpu, seen) in attributed_gpus(context) {
+        if let Some((holder, _)) = gpu.holders().next()
+            && let Some(process) = seen.foreign_compute()
+        {
+            let (gpu, holder, process) = (gpu.index, holder.clone(), process.to_string());
+            problems.push(Problem::ForeignProcess { worker: worker(), gpu, holder, process });
+        }
+    }
+    for what in sample.gpu_problems.iter().cloned() {
+        problems.push(Problem::GpuFinding { worker: worker(), what });
+    }
+    for what in sample.enforcement_problems.iter().cloned() {
+        problems.push(Problem::EnforcementGap { worker: worker(), what });
+    }
+    problems
 }
 
 /// The agent lists the problems of missing GPUs first. It reports a failure of the whole driver as

@@ -6,48 +6,14 @@ import { status } from "../poll.js";
 import { href } from "../route.js";
 import { badge, empty, heading, loaded, section, sentence, table, tile } from "../widgets.js";
 
-const PROBLEM_WORKERS = href("fleet", { show: "problems" });
-
-/** The first pattern that matches the text of a problem selects its advice, and a link. */
-const ADVICE = [
-  [/ (is|are) LOST/, "Its allocations stay, because their programs may still run.", PROBLEM_WORKERS],
-  [/ is unreachable/, "The cluster serves while a majority of the voters runs."],
-  [/^new connections fail/, "Open connections keep working, but a node that restarts cannot reconnect."],
-  [/^foreign process /, "It competes with the holder for the GPU. portwarden ends neither of them.", PROBLEM_WORKERS],
-  [/^the agent of worker /, "Nothing that depends on this is freed meanwhile. The log of the agent has the details."],
-  [/ (is|are) LINGERING/, "Check on the worker whether the program still runs, and end it there.", href("search")],
-  [
-    /^(GPU \d+ of worker|\d+ GPUs are quarantined)/,
-    "Repair the GPU, or end the processes that hold no grant. The agent lifts its own quarantine once the GPU works.",
-    PROBLEM_WORKERS,
-  ],
-  [/^no quorum/, "Programs continue, but nothing can change until a majority of the voters runs."],
-  [/^no leader/, "An election takes a few seconds. If it lasts longer, check the network between the nodes."],
-  [/ entries behind/, "The member catches up automatically. If the lag grows, check its disk and its network."],
-  [/ (is|are) UNVERIFIED/, "First compare the programs on the worker with its allocations.", PROBLEM_WORKERS],
-  [/disk space|disk nearly full/, "Free some space on the file system of the data directory."],
-  [
-    /^(range |\d+ ranges)/,
-    "Stop programs that are no longer needed, or widen the range with `portwarden worker apply`.",
-    href("fleet"),
-  ],
-  [/ in the queue for /, "The queue shows what the request waits for.", href("queue")],
-  [
-    /^drift/,
-    "Compare `ss -lntup` on the worker with its allocations, and end the program that uses the wrong port.",
-    href("fleet"),
-  ],
-];
-const OTHER_ADVICE = "The logs of the nodes have the details, and `docs/guides/monitoring.md` has the procedures.";
-
 export function clusterPage() {
   const answer = status();
   return [heading("Cluster", answer.value && h("p", h("code", answer.value.clusterId))), loaded(answer, overview)];
 }
 
 function overview({ members, problems, notes, leader, term = 0, node, revision = 0, version, featureLevel }) {
-  const voters = members.filter(({ role }) => role === "voter");
-  const reachable = voters.filter(({ state }) => state !== "unreachable").length;
+  const voters = members.filter(({ isVoter }) => isVoter);
+  const reachable = voters.filter(({ isReachable }) => isReachable).length;
   const spare = reachable - (Math.floor(voters.length / 2) + 1);
   const tolerance =
     spare < 0 ? "no quorum" : spare === 0 ? "tolerates no failure" : `tolerates the failure of ${spare}`;
@@ -73,14 +39,24 @@ function overview({ members, problems, notes, leader, term = 0, node, revision =
   ];
 }
 
-function problem(text) {
-  const [, advice, link] = ADVICE.find(([pattern]) => pattern.test(text)) ?? [null, OTHER_ADVICE];
-  return h("li", h("strong", sentence(text)), h("p", sentence(advice), link && [" ", h("a", { href: link }, "Show")]));
+function problem({ text, advice, subject }) {
+  const link = subject && subjectHref(subject);
+  return h(
+    "li",
+    h("strong", sentence(text)),
+    advice && h("p", sentence(advice), link && [" ", h("a", { href: link }, "Show")]),
+  );
+}
+
+/** Members need no link, because they are on this page. */
+function subjectHref({ allocation, worker }) {
+  if (allocation) return href("allocation", { name: allocation });
+  return worker && href("worker", { name: worker });
 }
 
 function membersTable(members) {
-  const ifReachable = (cell) => (member) => (member.state === "unreachable" ? "unknown" : cell(member));
-  const hasSpare = members.some(({ spare, pending, state }) => spare && !pending && state !== "unreachable");
+  const ifReachable = (cell) => (member) => (member.isReachable ? cell(member) : "unknown");
+  const hasSpare = members.some(({ spare, pending, isReachable }) => spare && !pending && isReachable);
   return table(members, ({ id }) => id, {
     Node: ({ id, name }) => (name ? `${id} (${name})` : id),
     State: ({ state, replacedInMs }) => [

@@ -1,6 +1,7 @@
 //! Tests of the problems and the usage that the leader reports.
 
 use super::*;
+use crate::common::problem::Problem;
 
 #[tokio::test(start_paused = true)]
 async fn status_names_the_allocations_that_no_evidence_can_end() {
@@ -16,18 +17,15 @@ async fn status_names_the_allocations_that_no_evidence_can_end() {
     ]));
     s.open(40_001, true);
     s.report(60).await;
-    assert_eq!(s.sweeps.problems(), [""; 0]);
+    assert_eq!(s.sweeps.problems(), []);
     s.report(1).await;
-    let [problem] = &s.sweeps.problems()[..] else { panic!("not one problem") };
-    assert!(
-        problem.contains(": never-open, no-driver; only if the program of never-open has ended"),
-        "{problem}"
-    );
+    let (first, others) = (make::instance("never-open"), vec![make::instance("no-driver")]);
+    assert_eq!(s.sweeps.problems(), [Problem::EndsUnprovable { first, others, has_more: false }]);
 
     s.open(40_000, true);
     s.ok(make::force_now("no-driver", "it has ended"));
     s.report(1).await;
-    assert_eq!(s.sweeps.problems(), [""; 0]);
+    assert_eq!(s.sweeps.problems(), []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -38,7 +36,7 @@ async fn allocation_that_listens_only_on_loopback_is_a_note() {
     s.sample.drift.bound_but_closed = 1;
     s.sample.not_listening.insert("a".parse().unwrap());
     s.report(1).await;
-    assert_eq!(s.sweeps.problems(), [""; 0]);
+    assert_eq!(s.sweeps.problems(), []);
     let [note] = &s.sweeps.notes()[..] else { panic!("not one note") };
     assert!(note.ends_with("at the worker's address: a"), "{note}");
 }
@@ -51,7 +49,7 @@ async fn last_sample_of_a_lost_worker_is_no_problem() {
     s.report(1).await;
     assert_eq!(s.sweeps.problems().len(), 2);
     tokio::time::advance(lifecycle().worker_lost_after).await;
-    assert_eq!(s.sweeps.problems(), [""; 0]);
+    assert_eq!(s.sweeps.problems(), []);
 }
 
 /// An agent that cannot sample its host reports revision 0, and no ports.
@@ -73,7 +71,8 @@ async fn failed_sample_frees_nothing_and_is_named_in_the_status() {
         let context = SampleContext { state, worker, sample, lifecycle, under: LEADER, now };
         assert_eq!(s.sweeps.evaluate(context).ok(), unknown.is_empty().then_some(vec![]));
     }
-    assert_eq!(s.sweeps.problems(), ["the agent of worker w cannot sample the host"]);
+    let (worker, what) = (make::worker("w"), "cannot sample the host".into());
+    assert_eq!(s.sweeps.problems(), [Problem::AgentCannotObserve { worker, what }]);
     s.sample.number = 200;
     s.report(3).await;
     assert!(s.sweeps.problems().is_empty() && !s.is_held("a"));
@@ -84,7 +83,7 @@ async fn status_names_a_foreign_process_only_on_a_granted_gpu() {
     let mut s = Scene::new();
     s.sample.gpus.insert(0, foreign_use(false));
     s.report(1).await;
-    assert_eq!(s.sweeps.problems(), [""; 0]);
+    assert_eq!(s.sweeps.problems(), []);
     // The agent lists no foreign process while the holder has no handle.
     let held = s.grant("a", Vec::new(), Some(SHARED.into()));
     s.sample.gpus.insert(0, gpu_use(1));
@@ -93,10 +92,8 @@ async fn status_names_a_foreign_process_only_on_a_granted_gpu() {
     s.confirm(&held, process("b"));
     s.sample.gpus.insert(0, foreign_use(false));
     s.report(1).await;
-    let [problem] = &s.sweeps.problems()[..] else { panic!("not one problem") };
-    assert!(
-        problem.starts_with("foreign process 77 uses GPU 0 of worker w, which is granted to a;")
-    );
+    let (worker, holder, process) = (make::worker("w"), make::instance("a"), "process 77".into());
+    assert_eq!(s.sweeps.problems(), [Problem::ForeignProcess { worker, gpu: 0, holder, process }]);
 }
 
 #[test]
