@@ -24,7 +24,7 @@ use crate::runner::{self, Args};
 
 /// The bugs that the simulation rarely or never finds, each with a filter for the tests to try
 /// first.
-const NOT_SIMULATED: [(Bug, &str); 11] = [
+const NOT_SIMULATED: [(Bug, &str); 12] = [
     (Bug::RecoveredEarly, "stale_read_after_restart"),
     (Bug::WipedNodeVotes, "wiped_node_is_refused"),
     (Bug::MoveWithOldSelfAlive, "copy_is_refused_while_the_original_runs"),
@@ -36,6 +36,7 @@ const NOT_SIMULATED: [(Bug, &str); 11] = [
     (Bug::UnboundedReservations, "scripts_have_the_recorded_output"),
     (Bug::NeedlessVictims, "large_gang_can_preempt"),
     (Bug::DependsOnProcess, "follower_that_differs"),
+    (Bug::OutdatedFreeIndex, "divergence::"),
 ];
 
 /// The test targets that run for a bug that no seed finds, as an argument of `cargo test`.

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use baseline_table::{
-    Allocation, Applied, Command, Departure, Event, Refusal, Request, Standing, State, Status,
-    StopCause,
+    Allocation, Applied, Command, Departure, Event, Millis, QueueRecord, Refusal, Request,
+    RunTimes, Standing, State, Status, StopCause,
 };
 use strum::VariantArray;
 
-use crate::lab::{DAY_MS, HOUR_MS};
+use crate::random_log::{DAY_MS, HOUR_MS};
 
 /// The logs must reach each situation this often, so that it occurs in different surroundings.
 const COUNT_MIN: u64 = 10;
@@ -35,10 +35,35 @@ enum Situation {
     SlotGrantedWithQueue,
     SlotRefusedForReservation,
     SlotReplacedOnLostWorker,
+    SlotAlreadyAwaited,
+    SlotGrantedFromQueue,
+    SlotFilledWhileAwaited,
+    WaitForPredecessor,
+    VacancyLeft,
+    VacancyExpired,
+    VacancyDisplaced,
+    RefusalForVacancy,
+    Restart,
+    RestartFromQueue,
+    RestartWithTimeLimit,
+    HorizonGrown,
+    ConfirmedAsStarting,
+    AdoptedAsStarting,
+    ReadyAfterStarting,
     AdoptionWithQueue,
+    AgentRestarted,
+    AccessTokenChanged,
+    CertificatesChanged,
+    SizingChanged,
     EntryOverloaded,
     SnapshotWithReservation,
     SnapshotWithPendingScan,
+    SnapshotWithVacancy,
+    SnapshotWithHorizon,
+    AllocationOfEarlierLevel,
+    RequestOfEarlierLevel,
+    HorizonOfEarlierLevel,
+    RunTimesOfEarlierLevel,
 }
 
 #[derive(Default)]
@@ -63,16 +88,51 @@ impl Coverage {
         }
     }
 
+    /// Counts the changes of a command that have no event.
+    pub fn count_change(&mut self, before: &State, after: &State) {
+        for vacancy in after.vacancies() {
+            self.count_if(!before.vacancies().any(|old| old == vacancy), Situation::VacancyLeft);
+        }
+
+        for vacancy in before.vacancies() {
+            let has_slot = |held: &Allocation| held.claim.slot.as_ref() == Some(vacancy.slot());
+            let continues = after.vacancies().any(|new| new == vacancy)
+                || after.allocations_after(None).any(|held| has_slot(held));
+            let is_due = vacancy.until <= after.clock().now;
+            self.count_if(!continues && is_due, Situation::VacancyExpired);
+            self.count_if(!continues && !is_due, Situation::VacancyDisplaced);
+        }
+
+        let longest = |state| horizons(state).fold(Millis(HOUR_MS), Millis::max);
+        self.count_if(longest(after) > longest(before), Situation::HorizonGrown);
+    }
+
+    /// Counts the values in a table that was just raised from an earlier level.
+    pub fn count_raise(&mut self, state: &State) {
+        self.add(Situation::AllocationOfEarlierLevel, state.allocation_count());
+        self.add(Situation::RequestOfEarlierLevel, state.queue_len());
+        self.add(Situation::HorizonOfEarlierLevel, horizons(state).count());
+        for worker in state.workers_after(None) {
+            let has_run_times = worker.gpu_run_times != RunTimes::default();
+            self.count_if(has_run_times, Situation::RunTimesOfEarlierLevel);
+        }
+    }
+
     pub fn count_snapshot(&mut self, state: &State) {
         let has_reservation = state.requests().any(|request| request.reservation().is_some());
         self.count_if(has_reservation, Situation::SnapshotWithReservation);
         self.count_if(state.needs_dispatch(), Situation::SnapshotWithPendingScan);
+        self.count_if(state.vacancies().next().is_some(), Situation::SnapshotWithVacancy);
+        self.count_if(horizons(state).next().is_some(), Situation::SnapshotWithHorizon);
     }
 
     pub fn assert_complete(&self) {
         let is_rare = |situation: &&Situation| self.total(**situation) < COUNT_MIN;
         let rare: Vec<_> = Situation::VARIANTS.iter().filter(is_rare).collect();
-        assert!(rare.is_empty(), "the logs reach {rare:?} less than {COUNT_MIN} times: see lab.rs");
+        assert!(
+            rare.is_empty(),
+            "the logs reach {rare:?} less than {COUNT_MIN} times: see random_log.rs"
+        );
     }
 
     fn count_refusal(&mut self, command: &Command, refusal: &Refusal) {
@@ -85,6 +145,8 @@ impl Coverage {
             Refusal::Reserved { .. } => self.count(Situation::RefusalForReservation),
             Refusal::OverQuota(_) => self.count(Situation::RefusalForQuota),
             Refusal::SlotFilled { .. } => self.count(Situation::SlotAlreadyFilled),
+            Refusal::SlotAwaited { .. } => self.count(Situation::SlotAlreadyAwaited),
+            Refusal::ReservedForRestart { .. } => self.count(Situation::RefusalForVacancy),
             Refusal::Overloaded => self.count(Situation::EntryOverloaded),
             _ => {}
         }
@@ -101,7 +163,30 @@ impl Coverage {
                 let wait = now.since(request.arrived_clock);
                 self.count_if(wait.0 > 2 * DAY_MS, Situation::GrantAfterWaitOfDays);
                 self.count_if(request.claims.len() > 1, Situation::GangGrantedFromQueue);
+                self.count_if(request.claims[0].slot.is_some(), Situation::SlotGrantedFromQueue);
             }
+            Event::Dequeued { why: Departure::SlotFilled, .. } => {
+                self.count(Situation::SlotFilledWhileAwaited)
+            }
+            Event::Changed(held) => {
+                let was_starting =
+                    before.allocation(held.name()).is_some_and(|old| old.is_starting());
+                self.count_if(held.is_starting() && !was_starting, Situation::ConfirmedAsStarting);
+                self.count_if(
+                    was_starting && held.unhealthy.is_none(),
+                    Situation::ReadyAfterStarting,
+                );
+            }
+            Event::Worker(worker) => {
+                let old = before.worker(&worker.name);
+                let is_new_agent = old.is_some_and(|old| old.spec.identity != worker.spec.identity);
+                self.count_if(is_new_agent, Situation::AgentRestarted);
+            }
+            Event::AccessToken { .. } => self.count(Situation::AccessTokenChanged),
+            Event::CertificatesRecorded(_) | Event::CertificatesRevoked(_) => {
+                self.count(Situation::CertificatesChanged)
+            }
+            Event::Sizing(_) => self.count(Situation::SizingChanged),
             Event::Released { allocation, .. } => {
                 let age = now.since(allocation.grant.clock);
                 self.count_if(age.0 > 2 * DAY_MS, Situation::ReleaseAfterRunOfDays);
@@ -122,6 +207,13 @@ impl Coverage {
         let has_queue = before.queue_len() > 0;
         self.count_if(held.grant.backfilled, Situation::Backfill);
         self.count_if(held.claim.adopt.is_some() && has_queue, Situation::AdoptionWithQueue);
+        self.count_if(held.is_starting(), Situation::AdoptedAsStarting);
+
+        if held.extensions.restart.is_some() {
+            self.count(Situation::Restart);
+            self.count_if(before.request(held.name()).is_some(), Situation::RestartFromQueue);
+            self.count_if(held.limit.is_some(), Situation::RestartWithTimeLimit);
+        }
 
         let Some(slot) = &held.claim.slot else { return };
         let is_occupied =
@@ -133,12 +225,13 @@ impl Coverage {
     fn count_wait(&mut self, before: &State, request: &Request) {
         self.count_if(request.standing == Standing::PassedOver, Situation::PassedOver);
         self.count_if(matches!(request.status, Status::OverQuota(_)), Situation::WaitForQuota);
+        self.count_if(request.status == Status::AwaitsPredecessor, Situation::WaitForPredecessor);
 
         let Some(reservation) = request.reservation() else { return };
         self.count(Situation::Reservation);
         self.count_if(reservation.workers().len() > 1, Situation::ReservationOnSeveralWorkers);
 
-        // Only the run times of earlier jobs justify a wait for an old holder without an end.
+        // Only a grown horizon justifies a wait for an old holder without an end.
         let place = &reservation.places[0];
         let is_behind_old_holder = before.allocations_after(None).any(|held| {
             held.worker == place.worker
@@ -154,7 +247,11 @@ impl Coverage {
     }
 
     fn count(&mut self, situation: Situation) {
-        *self.counts.entry(situation).or_default() += 1;
+        self.add(situation, 1);
+    }
+
+    fn add(&mut self, situation: Situation, count: usize) {
+        *self.counts.entry(situation).or_default() += count as u64;
     }
 
     fn count_if(&mut self, is_reached: bool, situation: Situation) {
@@ -166,6 +263,14 @@ impl Coverage {
     fn total(&self, situation: Situation) -> u64 {
         self.counts.get(&situation).copied().unwrap_or(0)
     }
+}
+
+/// The typical ages of all stored horizons.
+fn horizons(state: &State) -> impl Iterator<Item = Millis> {
+    state.queue_records().filter_map(|record| match record {
+        QueueRecord::Horizon(_, horizon) => Some(horizon.typical_age),
+        _ => None,
+    })
 }
 
 impl fmt::Display for Coverage {

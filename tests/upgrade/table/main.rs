@@ -2,17 +2,21 @@
 //! level. During an upgrade, nodes of both versions apply one log, and a node whose table differs
 //! stops.
 //!
-//! `lab.rs` generates random logs with the types of the baseline. Both tables receive each command
-//! as bytes, like a follower, so this version may have further fields and variants. The test
-//! compares the results after each command, and the digests at intervals. With an even seed,
-//! this version also restarts from the baseline's snapshots.
+//! `random_log.rs` generates the logs, here with the types of the baseline. Both tables receive
+//! each command as bytes, like a follower, so this version may have further fields and variants.
+//! The test compares the results after each command, and the digests at intervals. With an even
+//! seed, this version also restarts from the baseline's snapshots.
+//!
+//! A table that was raised from an earlier level still has values that only the rules of that level
+//! create. So in half of the logs, the baseline first runs alone at its lowest level.
 //!
 //! Equal results show nothing about a rule that never ran. So the test also fails unless the logs
 //! reach each situation in `coverage.rs`.
 
 mod coverage;
 mod effect;
-mod lab;
+#[path = "../../../src/node/table/tests/divergence/random_log.rs"]
+mod random_log;
 
 // `replica.rs` is compiled once for each version of the table.
 #[path = "."]
@@ -30,14 +34,16 @@ use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 
-use baseline_table::{Command, FEATURE_LEVEL, Origin};
+use baseline_identity as identity;
+use baseline_table::{self as table, Command, FEATURE_LEVEL, FEATURE_LEVEL_MIN, Origin, make};
 
 use crate::coverage::Coverage;
 use crate::effect::encode;
-use crate::lab::Lab;
+use crate::random_log::RandomLog;
 
-const DEFAULT_SEEDS: RangeInclusive<u64> = 1..=18;
+const DEFAULT_SEEDS: RangeInclusive<u64> = 1..=24;
 const COMMANDS_PER_LOG: usize = 4000;
+const COMMANDS_AT_LOWEST_LEVEL: usize = 1000;
 /// A digest costs as much as dozens of commands.
 const COMMANDS_PER_DIGEST: usize = 100;
 
@@ -64,33 +70,64 @@ fn main() -> ExitCode {
 }
 
 fn compare_log(seed: u64, coverage: &mut Coverage) {
-    let mut lab = Lab::new(seed);
+    let mut log = RandomLog::new(seed);
     let mut pair = Pair {
         baseline: baseline::replica::Replica::at_level(FEATURE_LEVEL),
         current: current::replica::Replica::at_level(FEATURE_LEVEL),
     };
+    if seed % 4 >= 2 {
+        pair.baseline = raised_baseline(&mut log);
+        pair.current.install(&pair.baseline.snapshot());
+        coverage.count_raise(&pair.baseline.state);
+    }
 
     for number in 1..=COMMANDS_PER_LOG {
-        let (origin, command) = lab.next_command(&pair.baseline.state);
+        let (origin, command) = log.next_command(&pair.baseline.state);
         pair.apply(&origin, &command, coverage);
 
-        if lab.ends_entry(&pair.baseline.state) {
+        if log.ends_entry(&pair.baseline.state) {
             pair.baseline.end_entry();
             pair.current.end_entry();
         }
         if number.is_multiple_of(COMMANDS_PER_DIGEST) {
             pair.compare_digests();
         }
-        if seed.is_multiple_of(2) && lab.takes_snapshot(&pair.baseline.state) {
+        let commands_per_restart = if pair.baseline.state.needs_dispatch() { 10 } else { 150 };
+        if seed.is_multiple_of(2) && log.one_in(commands_per_restart) {
             pair.compare_digests();
             pair.current.install(&pair.baseline.snapshot());
             coverage.count_snapshot(&pair.baseline.state);
         }
-        if lab.restores_backup() {
+        if log.restores_backup() {
             pair.baseline.restore();
             pair.current.restore();
         }
     }
+}
+
+/// A baseline that has applied the beginning of the log at its lowest level, and was then raised.
+fn raised_baseline(log: &mut RandomLog) -> baseline::replica::Replica {
+    let mut replica = baseline::replica::Replica::at_level(FEATURE_LEVEL_MIN);
+    for count in 0.. {
+        // The raise converts a reservation, so it waits for one.
+        let has_reservation = replica.state.requests().any(|head| head.reservation().is_some());
+        if count >= COMMANDS_AT_LOWEST_LEVEL && has_reservation {
+            break;
+        }
+
+        let (origin, command) = log.next_command(&replica.state);
+        replica.apply(&encode_entry(&origin, &command), |_, _| {});
+        replica.end_entry();
+    }
+
+    let raise = Command::SetFeatureLevel { level: FEATURE_LEVEL };
+    replica.apply(&encode_entry(&make::ORIGIN, &raise), |_, _| {});
+    replica.end_entry();
+    replica
+}
+
+fn encode_entry(origin: &Origin, command: &Command) -> Vec<u8> {
+    encode(&(origin.leader, origin.at, &origin.caller, command))
 }
 
 struct Pair {
@@ -101,11 +138,12 @@ struct Pair {
 impl Pair {
     fn apply(&mut self, origin: &Origin, command: &Command, coverage: &mut Coverage) {
         let before = self.baseline.state.clone();
-        let bytes = encode(&(origin.leader, origin.at, &origin.caller, command));
+        let bytes = encode_entry(origin, command);
 
         let expected = self.baseline.apply(&bytes, |applied, events| {
             coverage.count_result(&before, command, applied, events);
         });
+        coverage.count_change(&before, &self.baseline.state);
         let actual = self.current.apply(&bytes, |_, _| {});
 
         if let Some(difference) = first_difference(&expected, &actual) {

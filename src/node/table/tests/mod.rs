@@ -5,6 +5,7 @@
 //! - [`queue_model`] checks the promises of the queue over random commands, and [`restart_model`]
 //!   follows the slots in them.
 //! - [`labs`] checks the bounds on waits and shares over generated workloads.
+//! - [`divergence`] compares it with a replica that restarts from snapshots, over long random logs.
 //! - [`golden`] compares it with the recorded behavior of each feature level.
 //! - The other files each test the rules of one subject. A test creates a [`Table`], applies
 //!   commands to it, and checks the outcomes and the events. The functions in [`make`] build the
@@ -16,6 +17,7 @@ mod access;
 mod accounts;
 mod allocate;
 mod commands;
+mod divergence;
 mod explained;
 mod gangs;
 mod golden;

@@ -1,16 +1,19 @@
 //! Generates the log of a busy lab: a few machines, more jobs than fit, and services that restart.
 //!
-//! Each action reads the table of the baseline, so most commands have valid names and tokens. The
-//! seed also chooses the size of the lab, and whether its jobs take minutes or weeks.
+//! Each action reads the table, so most commands have valid names and tokens. The seed also chooses
+//! the size of the lab, and whether its jobs take minutes or weeks.
+//!
+//! `tests/upgrade/table` compiles this file with the table of the baseline. So it can use only the
+//! commands of released feature levels, and `mod.rs` adds those of a later one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use baseline_identity::{Principal, Role, Scope};
-use baseline_table::make::{self, Ask, GIB};
-use baseline_table::{
-    Allocation, Claim, Command, GpuChoice, GpuLinks, GpuShare, Holder, LeaseId, Link, Millis,
-    Origin, Phase, Placement, Policy, Quota, RequestOptions, State, StopKind, Worker,
+use super::identity::{Principal, Role, Scope};
+use super::table::make::{self, Ask, GIB};
+use super::table::{
+    Allocation, CertificateRecord, Claim, Command, GpuChoice, GpuLinks, GpuShare, Holder, LeaseId,
+    Link, Millis, Origin, Phase, Placement, Policy, Quota, RequestOptions, State, StopKind, Worker,
     WorkerIdentity, WorkerPhase, WorkerSpec,
 };
 use rand::rngs::StdRng;
@@ -27,29 +30,33 @@ const FIRST_PORT: u16 = 40000;
 const LAST_PORT: u16 = 40023;
 
 /// An action plans some commands. It returns `None` if the table has nothing to apply it to.
-type Action = fn(&mut Lab, &State) -> Option<()>;
+type Action = fn(&mut RandomLog, &State) -> Option<()>;
 
 /// The actions, each with its relative frequency.
-const ACTIONS: [(u32, Action); 16] = [
-    (24, Lab::submit_job),
-    (14, Lab::start_program),
-    (12, Lab::end_program),
-    (12, Lab::finish_leaving),
-    (8, Lab::advance_clock),
-    (6, Lab::fill_slot),
-    (3, Lab::restart_service),
-    (1, Lab::replace_lost_service),
-    (2, Lab::adopt),
-    (5, Lab::change_allocation),
-    (3, Lab::change_request),
-    (2, Lab::stop_idle),
-    (1, Lab::change_quota),
-    (1, Lab::change_leases),
-    (2, Lab::disturb_worker),
-    (12, Lab::repair_worker),
+const ACTIONS: [(u32, Action); 20] = [
+    (24, RandomLog::submit_job),
+    (12, RandomLog::crowd_worker),
+    (14, RandomLog::start_program),
+    (12, RandomLog::end_program),
+    (12, RandomLog::finish_leaving),
+    (8, RandomLog::advance_clock),
+    (6, RandomLog::fill_slot),
+    (3, RandomLog::restart_service),
+    (2, RandomLog::roll_out),
+    (1, RandomLog::replace_lost_service),
+    (2, RandomLog::adopt),
+    (5, RandomLog::change_allocation),
+    (3, RandomLog::change_request),
+    (2, RandomLog::stop_idle),
+    (1, RandomLog::change_quota),
+    (1, RandomLog::change_leases),
+    (1, RandomLog::administer),
+    (1, RandomLog::restart_agent),
+    (2, RandomLog::disturb_worker),
+    (12, RandomLog::repair_worker),
 ];
 
-pub struct Lab {
+pub struct RandomLog {
     rng: StdRng,
     worker_count: usize,
     /// The users submit no further jobs while this many requests wait.
@@ -63,10 +70,10 @@ pub struct Lab {
     planned: VecDeque<(Option<Arc<Principal>>, Command)>,
 }
 
-impl Lab {
-    pub fn new(seed: u64) -> Lab {
+impl RandomLog {
+    pub fn new(seed: u64) -> RandomLog {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut lab = Lab {
+        let mut log = RandomLog {
             worker_count: one_of(&mut rng, [1, 2, 3, 5, 8]),
             queue_max: one_of(&mut rng, [3, 6, 12]),
             step_ms: one_of(&mut rng, [MINUTE_MS, 10 * MINUTE_MS, 2 * HOUR_MS, DAY_MS]),
@@ -75,10 +82,10 @@ impl Lab {
             planned: VecDeque::new(),
             rng,
         };
-        for number in 0..lab.worker_count {
-            lab.register(&format!("w{number}"));
+        for number in 0..log.worker_count {
+            log.register(&format!("w{number}"));
         }
-        lab
+        log
     }
 
     pub fn next_command(&mut self, state: &State) -> (Origin, Command) {
@@ -101,10 +108,6 @@ impl Lab {
         }
     }
 
-    pub fn takes_snapshot(&mut self, state: &State) -> bool {
-        self.one_in(if state.needs_dispatch() { 10 } else { 150 })
-    }
-
     pub fn restores_backup(&mut self) -> bool {
         self.one_in(5000)
     }
@@ -114,7 +117,7 @@ impl Lab {
         let (model, gib) = self.one_of([("L4", 24), ("A100", 80)]);
         let identity = WorkerIdentity { machine_id: name.into(), ..make::booted(BOOT) };
         let spec = WorkerSpec {
-            labels: make::labels(&[("zone", self.one_of(["a", "b"]))]),
+            labels: make::labels(&[("host", name), ("zone", self.one_of(["a", "b"]))]),
             ranges: make::ranges(&[("service", FIRST_PORT, LAST_PORT)]),
             gpu_links: GpuLinks::new([(0, gpu_count as u32 - 1, Link::NvLink(4))]).unwrap(),
             cpus: 32,
@@ -152,6 +155,47 @@ impl Lab {
         Some(())
     }
 
+    /// Sends three requests for a worker that is partly idle. The first selects the whole worker,
+    /// and waits. The second names the worker, and takes its idle GPUs for a minute. The third
+    /// names it too, and waits for a GPU and a specific port. So a request without a selector
+    /// competes with one that has a selector, right after a change.
+    fn crowd_worker(&mut self, state: &State) -> Option<()> {
+        let is_partly_idle = |worker: &&Arc<Worker>| {
+            worker.phase == WorkerPhase::Ready
+                && (1..worker.gpus.len() as u64).contains(&worker.idle_gpus())
+        };
+        let worker = state.workers_after(None).filter(is_partly_idle).choose(&mut self.rng)?;
+        let waiting = make::waiting(self.any_lease(state)?);
+        let brief = RequestOptions { time: Some(Millis(MINUTE_MS)), ..RequestOptions::default() };
+
+        let named = make::claim("template", worker.name.as_str());
+        let selecting = named.clone().select(&format!("host={}", worker.name), Policy::Binpack);
+        let whole = self.renamed("whole", &selecting).gpus_alone(worker.gpus.len() as u32);
+        let idle = self.renamed("idle", &named).gpus_alone(worker.idle_gpus() as u32);
+        let more = self.renamed("more", &named).gpus_alone(1).specific(self.port());
+
+        // A grant to an owner with waiting requests would make the queue examine these again.
+        let owner = self.one_of(OWNERS);
+        let requests =
+            [(owner, [whole], waiting), ("guest", [idle], brief), (owner, [more], waiting)];
+
+        // The first request reserves the worker unless a holder is old.
+        if self.one_in(3) {
+            self.advance_clock_by(state, HOUR_MS);
+        }
+        for (owner, claims, options) in &requests {
+            self.plan_as(owner, make::submit(claims, *options));
+        }
+
+        // The user mostly gives up at once, so the lab stays as busy as it was.
+        if !self.one_in(8) {
+            for (owner, claims, _) in &requests {
+                self.plan_as(owner, make::cancel(claims));
+            }
+        }
+        Some(())
+    }
+
     fn fill_slot(&mut self, state: &State) -> Option<()> {
         let (owner, slot) = self.slot();
         let template = Claim {
@@ -160,7 +204,7 @@ impl Lab {
             ..self.claim()
         };
         let claim = self.renamed(&slot, &template);
-        let wait = if self.one_in(8) { self.any_lease(state) } else { None };
+        let wait = if self.one_in(2) { self.any_lease(state) } else { None };
         let options = RequestOptions { wait, ..self.options() };
         self.plan_as(owner, make::submit(&[claim], options));
         Some(())
@@ -186,6 +230,23 @@ impl Lab {
         Some(())
     }
 
+    /// Stops a server, and lets its successor wait for the slot. The successor may be larger.
+    fn roll_out(&mut self, state: &State) -> Option<()> {
+        let held = self.any_allocation(state, |held| {
+            held.claim.adopt.is_none() && held.occupied_slot().is_some()
+        })?;
+        let (slot, owner) = (held.occupied_slot()?, held.grant.by.as_deref()?);
+        let mut claim = self.renamed(slot.as_str(), &held.claim);
+        if self.one_in(3) {
+            claim = claim.gpus_alone(held.gpus.len() as u32 + 1);
+        }
+        let options = RequestOptions { wait: Some(self.any_lease(state)?), ..self.options() };
+
+        self.plan_as(owner, make::stop(held.name().as_str(), held.token, "a new version"));
+        self.plan_as(owner, make::submit(&[claim], options));
+        Some(())
+    }
+
     /// Loses the worker of a server, and requests a small replacement on any other one.
     fn replace_lost_service(&mut self, state: &State) -> Option<()> {
         let held = self.any_allocation(state, |held| held.occupied_slot().is_some())?;
@@ -207,6 +268,7 @@ impl Lab {
             .gpus(GpuChoice::indexes([gpu.index], GpuShare::Exclusive))
             .adopts(BOOT);
         template.slot = self.one_in(2).then(|| make::instance(&slot));
+        template.extensions.is_ready = self.readiness();
 
         let claim = self.renamed(&slot, &template);
         self.plan_as(owner, make::allocate(&[claim]));
@@ -226,7 +288,9 @@ impl Lab {
             self.plan(make::collect(name, token, lease, 7));
         }
         let liveness = self.one_of([None, make::process(BOOT, 7)]);
-        self.plan(make::confirm_with(name, token, 0, liveness, None));
+        let is_ready = self.readiness();
+        let confirm = make::confirm_with(name, token, 0, liveness, None);
+        self.plan(make::with_readiness(confirm, is_ready));
         Some(())
     }
 
@@ -262,22 +326,26 @@ impl Lab {
     }
 
     fn advance_clock(&mut self, state: &State) -> Option<()> {
+        let elapsed_ms = self.rng.random_range(1..2 * self.step_ms);
+        self.advance_clock_by(state, elapsed_ms);
+        Some(())
+    }
+
+    fn advance_clock_by(&mut self, state: &State, elapsed_ms: u64) {
         // After a grant with a time limit, the clock first advances in steps of a second.
         let mut from = state.clock().now;
         while from < state.clock().short_until {
             self.plan(Command::Tick { from, elapsed: Millis(5000), under: make::LEADER });
             from.0 += 1000;
         }
-        let elapsed = Millis(self.rng.random_range(1..2 * self.step_ms));
-        self.plan(Command::Tick { from, elapsed, under: make::LEADER });
-        Some(())
+        self.plan(Command::Tick { from, elapsed: Millis(elapsed_ms), under: make::LEADER });
     }
 
     fn change_allocation(&mut self, state: &State) -> Option<()> {
         let held = self.any_allocation(state, |_| true)?;
         let (name, token) = (held.name().as_str(), held.token);
         let port = held.ports.first().map(|port| port.number);
-        let command = match self.rng.random_range(0..14) {
+        let command = match self.rng.random_range(0..16) {
             0 | 1 => {
                 let kind = self.one_of([StopKind::Instance, StopKind::Array, StopKind::Evict]);
                 Command::Stop { name: held.name().clone(), token, reason: "enough".into(), kind }
@@ -293,6 +361,10 @@ impl Lab {
             10 => make::set_notice(name, token, "idle"),
             11 => make::force(name, "stuck"),
             12 => make::cancel(&[Claim::clone(&held.claim)]),
+            13 | 14 => {
+                let confirm = make::confirm_with(name, token, 0, held.liveness().cloned(), None);
+                make::with_readiness(confirm, Some(!self.one_in(3)))
+            }
             _ => reclaim_as_gone(state, held)?,
         };
         self.plan(command);
@@ -349,6 +421,39 @@ impl Lab {
         } else {
             self.plan(make::grant_lease(10_000));
         }
+        Some(())
+    }
+
+    /// Changes the access tokens, the certificates or the number of voters.
+    fn administer(&mut self, state: &State) -> Option<()> {
+        let machine = self.any_worker(state)?.name.clone();
+        let name: Arc<str> = machine.as_str().into();
+        let command = match self.rng.random_range(0..5) {
+            0 => Command::CreateAccessToken {
+                principal: scheduler(&name),
+                hash: self.rng.random(),
+                expires_at: None,
+                bootstrap: self.one_in(4),
+            },
+            1 => Command::RevokeAccessToken { name },
+            2 => {
+                let (machine, client) = (Some(machine), Some(self.rng.random()));
+                let record = CertificateRecord { name, machine, client, ..Default::default() };
+                Command::RecordCertificates { records: vec![record] }
+            }
+            3 => Command::RevokeCertificates { name },
+            _ => make::size(self.one_of([3, 5]), self.one_in(2)),
+        };
+        self.plan(command);
+        Some(())
+    }
+
+    /// Starts the agent of a lost worker in a new network namespace, as a restarted container does.
+    fn restart_agent(&mut self, state: &State) -> Option<()> {
+        let worker = self.any_worker(state).filter(|worker| worker.phase == WorkerPhase::Lost)?;
+        let old = worker.spec.identity.clone()?;
+        let identity = WorkerIdentity { cookie: old.cookie + 1, ..old };
+        self.plan(make::reboot(worker.name.as_str(), identity));
         Some(())
     }
 
@@ -442,6 +547,10 @@ impl Lab {
         (OWNERS[number % OWNERS.len()], format!("service{number}"))
     }
 
+    fn readiness(&mut self) -> Option<bool> {
+        self.one_of([None, Some(false), Some(true)])
+    }
+
     fn duration(&mut self) -> Millis {
         let longest_ms = self.one_of([30 * MINUTE_MS, 12 * self.step_ms]);
         Millis(self.rng.random_range(1000..longest_ms))
@@ -474,14 +583,14 @@ impl Lab {
 
     /// Plans a command of a client, which sometimes retries it.
     fn plan_as(&mut self, owner: &str, command: Command) {
-        let caller = Arc::new(Principal::new(owner, Role::Scheduler, Scope::default()).unwrap());
+        let caller = scheduler(owner);
         if self.one_in(20) {
             self.planned.push_back((Some(caller.clone()), command.clone()));
         }
         self.planned.push_back((Some(caller), command));
     }
 
-    fn one_in(&mut self, count: u32) -> bool {
+    pub fn one_in(&mut self, count: u32) -> bool {
         self.rng.random_ratio(1, count)
     }
 
@@ -492,6 +601,10 @@ impl Lab {
 
 fn one_of<T, const N: usize>(rng: &mut StdRng, choices: [T; N]) -> T {
     choices.into_iter().choose(rng).expect("there is a choice")
+}
+
+fn scheduler(name: &str) -> Arc<Principal> {
+    Arc::new(Principal::new(name, Role::Scheduler, Scope::default()).unwrap())
 }
 
 /// The command of a leader whose agent has seen the instance end. `None` without an agent.
