@@ -135,6 +135,7 @@ impl Node {
         let recorder = Arc::new(Recorder::default());
         let (machine, view) = StateMachine::open(snapshots, recorder.clone()).unwrap();
         let config = raft_config(snapshot_every).unwrap();
+        let log = RaftLog::new(log, network.election_pause().clone());
         let raft = Raft::new(id, config, network.clone(), log, machine).await.unwrap();
         raft.is_initialized().await.unwrap();
         network.follow(raft.metrics(), view.clone());

@@ -36,6 +36,7 @@
 mod backup;
 mod config;
 mod convert;
+mod election_pause;
 mod flow;
 mod identity;
 mod log;
@@ -55,7 +56,9 @@ pub use config::{
 #[doc(hidden)]
 pub use convert::reread_entry;
 pub use convert::{position, read_log_id, read_progress, wire_progress};
+pub use election_pause::ElectionPause;
 pub use identity::{ClusterCell, ClusterMismatch, LocalIdentity};
+pub use log::RaftLog;
 pub use peer_client::{Dial, ForwardError, JoinError, Links, PeerClient, PeerNetwork};
 pub use peer_server::{PeerHooks, PeerRoutes, RaftCell, peer_service, peer_transport};
 pub use state_machine::{

@@ -1,4 +1,5 @@
-//! Implements openraft's log traits for the [`LogStore`] of the storage crate. Only converts types.
+//! Implements openraft's log traits for the [`LogStore`] of the storage crate. It converts types,
+//! and reports each write of a vote to the [`ElectionPause`].
 
 use std::fmt::Debug;
 use std::io;
@@ -10,6 +11,7 @@ use openraft::{OptionalSend, RaftLogReader};
 use portwarden_storage::LogStore;
 
 use super::convert;
+use super::election_pause::ElectionPause;
 use super::types::{Entry, LogId, TypeConfig, Vote};
 
 /// Maximum size of the entries that one read returns, for a follower or for the state machine.
@@ -74,11 +76,25 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 }
 
-impl RaftLogStorage<TypeConfig> for LogStore {
+/// The log as openraft writes it.
+#[derive(Debug)]
+pub struct RaftLog {
+    store: LogStore,
+    pause: ElectionPause,
+}
+
+impl RaftLog {
+    /// `pause` must be that of the node's [network](crate::PeerNetwork::election_pause).
+    pub fn new(store: LogStore, pause: ElectionPause) -> RaftLog {
+        RaftLog { store, pause }
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for RaftLog {
     type LogReader = LogStore;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let (purged, last) = self.bounds();
+        let (purged, last) = self.store.bounds();
         Ok(LogState {
             last_purged_log_id: purged.as_ref().map(convert::log_id),
             last_log_id: last.as_ref().map(convert::log_id),
@@ -86,24 +102,24 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn get_log_reader(&mut self) -> LogStore {
-        self.clone()
+        self.store.clone()
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        LogStore::save_vote(self, convert::ballot(vote)).await;
+        self.pause.store_vote(self.store.save_vote(convert::ballot(vote))).await;
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        LogStore::save_committed(self, committed.as_ref().map(convert::position));
+        self.store.save_committed(committed.as_ref().map(convert::position));
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         // After a crash, the end of the log can be older than the saved commit index. Return at
         // most the end of the log.
-        let (_, last) = self.bounds();
-        Ok(self.committed().min(last).as_ref().map(convert::log_id))
+        let (_, last) = self.store.bounds();
+        Ok(self.store.committed().min(last).as_ref().map(convert::log_id))
     }
 
     async fn append<I>(
@@ -117,21 +133,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let records = entries.into_iter().map(|entry| convert::record(&entry)).collect();
         let done = Box::new(move || callback.io_completed(Ok(())));
-        LogStore::append(self, records, done)?;
+        self.store.append(records, done)?;
         // Waits while too many entries are queued for a slow disk. Raft on this node is then
         // blocked. If this node is the leader, it sends no heartbeats, and the others elect a new
         // leader. They can commit entries in the meantime.
-        self.wait_for_capacity().await;
+        self.store.wait_for_capacity().await;
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        LogStore::truncate_after(self, last.as_ref().map(convert::position)).await;
+        self.store.truncate_after(last.as_ref().map(convert::position)).await;
         Ok(())
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        LogStore::purge(self, convert::position(&upto));
+        self.store.purge(convert::position(&upto));
         Ok(())
     }
 }

@@ -54,6 +54,7 @@ pub use self::links::Links;
 pub use self::messages::PeerClient;
 use super::config::PEER_MESSAGE_MAX_BYTES;
 use super::convert::position;
+use super::election_pause::ElectionPause;
 use super::identity::{ClusterCell, Identities, LocalIdentity, RefusalKind};
 use super::shutdown_requests::{Reaction, ShutdownRequest, ShutdownRequests};
 use super::state_machine::TableView;
@@ -69,6 +70,9 @@ pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// heartbeat interval, which is too short for a slow disk. The HTTP/2 pings detect a dead peer
 /// earlier.
 pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a voter can take to store its vote. A late vote still wins the election, whereas a new
+/// election would need the same syncs again. So this only limits the calls to a disk that hangs.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of different reasons that are logged for a member that accepts no entries, until
 /// it accepts some.
 const REASONS_MAX: usize = 8;
@@ -152,6 +156,7 @@ pub struct PeerNetwork {
     foreign_call: Arc<Mutex<Option<(String, Instant)>>>,
     /// The term in which this leader sends no heartbeats, entries or snapshots for now.
     suspended_term: Arc<Mutex<Option<u64>>>,
+    election_pause: ElectionPause,
 }
 
 impl PeerNetwork {
@@ -176,11 +181,16 @@ impl PeerNetwork {
             attempts: Arc::default(),
             foreign_call: Arc::default(),
             suspended_term: Arc::default(),
+            election_pause: ElectionPause::default(),
         }
     }
 
     pub fn links(&self) -> &Links {
         &self.links
+    }
+
+    pub fn election_pause(&self) -> &ElectionPause {
+        &self.election_pause
     }
 
     pub(super) fn note_foreign_call(&self, cluster: &str) {

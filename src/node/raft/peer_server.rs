@@ -212,6 +212,7 @@ impl Peer for PeerService {
         if message.pre_vote {
             // The candidate may have noticed a dead leader that this node has no stream from.
             self.network.suspect_leader();
+            self.network.election_pause().check_pre_vote().map_err(Status::unavailable)?;
         }
         let answer =
             if message.pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };

@@ -90,6 +90,8 @@ bugs! {
     DependsOnProcess = "depends-on-process": "a stored reason contains the process id";
     OutdatedFreeIndex = "outdated-free-index": "a reservation reads an outdated index of free \
                                                 capacity";
+    SlowVoteLost = "slow-vote-lost": "a candidate waits only 300 ms for a vote";
+    ElectionInterrupted = "election-interrupted": "the next election does not wait for slow disks";
 }
 
 /// Whether this bug is enabled in this process. Panics if [`CHOSEN`] has an unknown name.

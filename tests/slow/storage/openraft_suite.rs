@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
-use portwarden_raft::{ApplyObserver, StateMachine, TypeConfig};
+use portwarden_raft::{ApplyObserver, ElectionPause, RaftLog, StateMachine, TypeConfig};
 use portwarden_storage::{LogStore, SnapshotStore};
 use tempfile::TempDir;
 
@@ -25,13 +25,13 @@ impl ApplyObserver for Ignore {
 /// contains.
 struct Builder;
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, RaftLog, StateMachine, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, RaftLog, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let log = LogStore::open(&dir.path().join("log")).unwrap();
         let snapshots = SnapshotStore::open(&dir.path().join("snapshots")).unwrap();
         let (machine, _) = StateMachine::open(snapshots, Arc::new(Ignore)).unwrap();
-        Ok((dir, log, machine))
+        Ok((dir, RaftLog::new(log, ElectionPause::default()), machine))
     }
 }
 

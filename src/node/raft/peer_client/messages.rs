@@ -17,6 +17,7 @@ use openraft::raft::{
 };
 use openraft::{OptionalSend, RPCTypes};
 use portwarden_dialer::error::{causes, is_connect_error};
+use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::peer as proto;
 use portwarden_proto::peer::append_response::Result as AppendResult;
 use portwarden_proto::peer::peer_client::PeerClient as Rpc;
@@ -29,7 +30,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
 use super::snapshot::{SNAPSHOT_CHUNKS_AHEAD, check_snapshot, send_file, stalled};
-use super::{APPEND_TIMEOUT, AppendReply, CONNECT_TIMEOUT, Lane, PeerNetwork, Rejected};
+use super::{
+    APPEND_TIMEOUT, AppendReply, CONNECT_TIMEOUT, Lane, PeerNetwork, Rejected, VOTE_TIMEOUT,
+};
 use crate::convert::{self, Malformed, read_log_id, wire_entry, wire_log_id, wire_vote};
 use crate::flow::{Flow, paced};
 use crate::types::{Member, NodeId, Snapshot, TypeConfig, Vote};
@@ -130,7 +133,7 @@ impl PeerClient {
         &self,
         rpc: VoteRequest<TypeConfig>,
         pre_vote: bool,
-        option: RPCOption,
+        limit: Duration,
     ) -> Result<VoteResponse<TypeConfig>, Rejected> {
         let request = proto::VoteRequest {
             header: self.header(),
@@ -140,7 +143,7 @@ impl PeerClient {
             pre_vote,
         };
         let mut peer = self.rpc()?;
-        let answer = self.within(RPCTypes::Vote, option.soft_ttl(), peer.vote(request)).await?;
+        let answer = self.within(RPCTypes::Vote, limit, peer.vote(request)).await?;
 
         // A vote only counts if it comes from the member's recorded data directory.
         let bound = &self.member.incarnation;
@@ -331,7 +334,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Rejected> {
-        self.ask_for_vote(rpc, false, option).await
+        let limit = if planted::is(Bug::SlowVoteLost) { option.soft_ttl() } else { VOTE_TIMEOUT };
+        // openraft never cancels the call, which would keep its connection open.
+        tokio::select! {
+            answer = self.ask_for_vote(rpc, false, limit) => answer,
+            () = self.network.closed() => {
+                Err(Unreachable::from_string("this node is stopping").into())
+            }
+        }
     }
 
     async fn pre_vote(
@@ -339,7 +349,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Rejected> {
-        self.ask_for_vote(rpc, true, option).await
+        self.network.election_pause.check_pre_vote().map_err(Unreachable::from_string)?;
+        self.ask_for_vote(rpc, true, option.soft_ttl()).await
     }
 
     async fn full_snapshot(

@@ -36,8 +36,9 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// An older test entry says too little about the members that have stored it.
 const TEST_ENTRY_TTL: Duration = Duration::from_secs(10);
-/// A stalled leader hands over only if a majority stores the test entry within this time. Slower
-/// votes would miss the election timeout, and this leader could not be elected again.
+/// A stalled leader hands over only if a majority stores the test entry within this time. A
+/// candidate of version 0.7.0 gives up on a slower vote, and this leader could not be elected
+/// again.
 const VOTE_SYNC_TIMEOUT: Duration = Duration::from_millis(300);
 /// Time that is kept free before the caller's deadline, so that an error with details still
 /// arrives.

@@ -128,7 +128,7 @@ impl Roster {
     }
 
     /// Returns the voters other than the leader, ordered by their lag, and then by the speed of
-    /// their disks. A candidate that stores its vote too slowly loses the election.
+    /// their disks. A candidate that stores its vote slowly delays the election, or loses it.
     fn followers(&self) -> impl Iterator<Item = NodeId> {
         let followers = self.voters().into_iter().filter(|id| *id != self.leader);
         followers

@@ -7,8 +7,8 @@ use openraft::Config;
 use portwarden_listener::connections::{Kind, tcp_incoming};
 use portwarden_listener::tls::{NodeTls, ServerTls};
 use portwarden_raft::{
-    ClusterCell, Dial, LocalIdentity, PeerNetwork, Raft, RaftCell, StateMachine, peer_service,
-    raft_config,
+    ClusterCell, Dial, LocalIdentity, PeerNetwork, Raft, RaftCell, RaftLog, StateMachine,
+    peer_service, raft_config,
 };
 use portwarden_storage::{DataDir, LogStore, SnapshotStore};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -160,7 +160,8 @@ async fn start_raft(
 ) -> Result<Raft, StartError> {
     let raft_settings = raft_config(config.snapshot_every).map_err(StartError::Raft)?;
     let raft_settings = Arc::new(Config { enable_elect: false, ..(*raft_settings).clone() });
-    let raft = Raft::new(config.id, raft_settings, network.clone(), log.clone(), machine)
+    let log = RaftLog::new(log.clone(), network.election_pause().clone());
+    let raft = Raft::new(config.id, raft_settings, network.clone(), log, machine)
         .await
         .map_err(|e| StartError::Raft(e.to_string()))?;
 

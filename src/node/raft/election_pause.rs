@@ -1,0 +1,107 @@
+//! Gives an election the time that slow disks need (decision 12).
+//!
+//! An election needs three syncs in sequence before its winner sends a heartbeat. openraft's
+//! election timeout is fixed, so on slow disks the next election would interrupt each one. But
+//! every such election begins with a pre-vote, and this module holds that back:
+//!
+//! **While a node stores a vote, and then for [`PAUSE_SYNCS`] times as long as that has taken, it
+//! neither requests nor grants a pre-vote.**
+//!
+//! For example, all syncs take 1 s:
+//!
+//! | time | candidate | voter |
+//! |---|---|---|
+//! | 0 to 1 s | stores its own vote | |
+//! | 1 to 2 s | requests votes, and pauses | stores the vote, and responds |
+//! | 2 to 3 s | has won, and stores that | pauses, although its election timeout has passed |
+//! | 3 to 4 s | sends a heartbeat and its first entry | stores the result, which is a vote too |
+//! | 4 to 5 s | sends no heartbeat before it has a response | pauses, stores the entry, responds |
+//!
+//! A node only measures its own disk. That is enough, because a new election needs a majority too.
+//! If that majority includes a slow node, its pause stops the pre-vote. Otherwise the new election
+//! is fast, and ends before the next timeout.
+//!
+//! The pause only drops pre-votes, as a network can, so safety does not depend on it.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use portwarden_planted::{self as planted, Bug};
+use portwarden_util::guard;
+use tokio::time::Instant;
+
+/// The length of the pause, in syncs of this node. The next step of the election needs one sync,
+/// and can first wait for another one. The third allows for a slower disk.
+const PAUSE_SYNCS: u32 = 3;
+/// The longest pause. A disk that has hung for a minute must not delay elections for three more.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Decides whether this node takes part in pre-votes. Clones share the state.
+#[derive(Debug, Clone, Default)]
+pub struct ElectionPause(Arc<Mutex<State>>);
+
+#[derive(Debug, Clone, Copy, Default)]
+enum State {
+    #[default]
+    NoVoteSinceStart,
+    StoringVote,
+    PausedUntil(Instant),
+}
+
+impl ElectionPause {
+    /// Runs `write`, which makes a vote durable, and begins the pause. openraft stores one vote
+    /// at a time.
+    pub(crate) async fn store_vote(&self, write: impl Future<Output = ()>) {
+        let began = Instant::now();
+        *guard(&self.0) = State::StoringVote;
+        write.await;
+
+        let pause = (began.elapsed() * PAUSE_SYNCS).min(PAUSE_TIMEOUT);
+        *guard(&self.0) = State::PausedUntil(Instant::now() + pause);
+    }
+
+    /// Fails while this node must neither request nor grant a pre-vote.
+    pub(crate) fn check_pre_vote(&self) -> Result<(), &'static str> {
+        let is_paused = match *guard(&self.0) {
+            State::NoVoteSinceStart => false,
+            State::StoringVote => true,
+            State::PausedUntil(end) => Instant::now() < end,
+        };
+        if is_paused && !planted::is(Bug::ElectionInterrupted) {
+            return Err("this node waits for the result of the current election");
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// Returns for how many milliseconds pre-votes are refused after a sync of `sync_ms`.
+    async fn pause_ms(pause: &ElectionPause, sync_ms: u64) -> u128 {
+        let write = async {
+            sleep(Duration::from_millis(sync_ms)).await;
+            assert!(pause.check_pre_vote().is_err(), "the vote is not stored yet");
+        };
+        pause.store_vote(write).await;
+
+        let stored_at = Instant::now();
+        while pause.check_pre_vote().is_err() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        stored_at.elapsed().as_millis()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pause_follows_the_last_sync_up_to_a_limit() {
+        let pause = ElectionPause::default();
+        assert_eq!(pause.check_pre_vote(), Ok(()));
+
+        assert_eq!(pause_ms(&pause, 1_000).await, 3_000);
+        assert_eq!(pause_ms(&pause, 60_000).await, 5_000);
+        assert_eq!(pause_ms(&pause, 2).await, 6);
+    }
+}
