@@ -186,6 +186,7 @@ fn has_phase_for(plan: &Plan, bug: Bug) -> bool {
         Bug::RestoreReusesTokens | Bug::UnverifiedNeverLost => plan.restores,
         Bug::HungDiskIgnored => plan.changes_members && !plan.restores,
         Bug::BacklogAbandoned => plan.checks_backlog,
+        Bug::SlowVoteLost | Bug::ElectionInterrupted => plan.slow_sync.is_some(),
         _ => true,
     }
 }

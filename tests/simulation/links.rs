@@ -12,7 +12,7 @@ const SERVES_WITHIN: Duration = Duration::from_secs(10);
 /// No election may follow for this time, which is several election timeouts.
 const STABLE_FOR: Duration = Duration::from_secs(5);
 /// After this time, the retransmissions and the backoffs from earlier faults have ended.
-const SETTLED_AFTER: Duration = Duration::from_secs(3);
+pub const SETTLED_AFTER: Duration = Duration::from_secs(3);
 
 /// Pairs of a client and a server.
 pub type Links = Vec<(HostId, HostId)>;

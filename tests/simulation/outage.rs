@@ -138,7 +138,7 @@ impl Sim {
     }
 }
 
-fn register(name: &str, identity: Option<v1::Identity>) -> Request {
+pub fn register(name: &str, identity: Option<v1::Identity>) -> Request {
     let spec = v1::WorkerSpec {
         address: format!("{name}.example"),
         ranges: vec![v1::PortRange { name: "service".into(), first: 1_000, last: 1_001 }],

@@ -51,6 +51,8 @@ pub struct Plan {
     pub outage: Option<Duration>,
     /// True if the run ends with changes of the members during faults. A restore has precedence.
     pub changes_members: bool,
+    /// The longest sync, if the run lets the leader die while disks are slow.
+    pub slow_sync: Option<Duration>,
 }
 
 impl Plan {
@@ -64,6 +66,7 @@ impl Plan {
             || self.restores
             || self.changes_members
             || self.outage.is_some()
+            || self.slow_sync.is_some()
             || self.blocks_leader.is_some();
         !self.faults.is_empty() && has_three_nodes && has_few_requests && !has_optional_phase
     }
@@ -115,6 +118,7 @@ impl Plan {
                 .filter(|_| rng.random_bool(0.4)),
             outage: rng.random_bool(0.4).then(|| millis(rng.random_range(1_800..4_000))),
             changes_members: rng.random_bool(0.5),
+            slow_sync: rng.random_bool(0.4).then(|| millis(rng.random_range(400..=2_000))),
         }
     }
 }

@@ -346,6 +346,9 @@ impl Sim {
         if self.plan.checks_backlog {
             self.check_backlog()?;
         }
+        if let Some(sync) = self.plan.slow_sync {
+            self.check_slow_disks(sync)?;
+        }
         for held in self.table()?.allocations {
             let authority = Some(v1::release_request::Authority::Token(held.token));
             self.call_until_answered(Request::Release(v1::ReleaseRequest {
