@@ -17,6 +17,7 @@ from portwarden_client import (
     AsyncClient,
     Claim,
     Client,
+    Ensured,
     NameTaken,
     NoCapacity,
     RequestEnded,
@@ -66,6 +67,28 @@ def test_racing_replicas_share_a_request_that_preempts(pw: Client, claim: Claim)
 
     assert [result.created for result in results].count(True) == 1
     assert {result.allocation.uid for result in results} == {request.uid}
+
+
+def test_call_with_a_lease_returns_the_one_request_of_the_slot(pw: Client) -> None:
+    with pw.lease() as first, pw.lease() as second:
+        request = pw.ensure(WEB, wait_lease=first.id, priority=7)
+        assert isinstance(request, WaitingRequest)
+        assert (request.slot, request.lease, request.priority) == ("web", first.id, 7)
+        assert pw.ensure(WEB, wait_lease=second.id) == request
+
+        pw.release(pw.get("job"))
+        found = pw.ensure(WEB, wait_lease=second.id)
+        assert isinstance(found, Ensured)
+        assert (found.allocation.uid, found.created) == (request.uid, False)
+
+
+def test_retry_keeps_its_own_request(cluster: Cluster, pw: Client) -> None:
+    link = cluster.link()
+    with Client(link.endpoints, timeout=READY_TIMEOUT) as replica, replica.lease() as lease:
+        link.lose_response("Allocator/Ensure")
+        request = replica.ensure(WEB, wait_lease=lease.id)
+        assert isinstance(request, WaitingRequest) and link.lost_responses == 1
+        assert [waiting.uid for waiting in pw.queue()] == [request.uid]
 
 
 def test_stop_is_final_for_replicas_that_wait_in_allocate(pw: Client) -> None:

@@ -95,6 +95,7 @@ class EnsureResponse:
     allocation: Allocation = field(default_factory=Allocation)
     created: bool = False
     revision: int = 0
+    waiting: WaitingRequest = field(default_factory=WaitingRequest)
 
 
 @dataclass(frozen=True)

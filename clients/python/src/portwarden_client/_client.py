@@ -147,6 +147,7 @@ class Client:
         )
         return run(call)
 
+    @overload
     def ensure(
         self,
         claim: Claim,
@@ -155,13 +156,29 @@ class Client:
         priority: int = 0,
         preemptible: bool = False,
         time: Duration | None = None,
-    ) -> Ensured:
+    ) -> Ensured: ...
+    @overload
+    def ensure(
+        self,
+        claim: Claim,
+        *,
+        wait_lease: int,
+        priority: int = 0,
+        preemptible: bool = False,
+        time: Duration | None = None,
+    ) -> Ensured | WaitingRequest: ...
+    def ensure(
+        self,
+        claim: Claim,
+        *,
+        wait: Duration = 0,
+        wait_lease: int | None = None,
+        priority: int = 0,
+        preemptible: bool = False,
+        time: Duration | None = None,
+    ) -> Ensured | WaitingRequest:
         """Returns the allocation that has the name or the slot of the claim, or creates it."""
-        return run(
-            self._core.ensure(
-                claim, wait=wait, priority=priority, preemptible=preemptible, time=time
-            )
-        )
+        return run(self._core._ensure(claim, wait, wait_lease, priority, preemptible, time))
 
     def take_over(self, found: Allocation, lease: int, *, force: bool = False) -> Allocation:
         """Makes the caller the holder of an allocation, for example after its replica has died."""
@@ -230,6 +247,10 @@ class Client:
     def attach(self, allocation: Allocation, lease: int) -> Allocation:
         """Puts your own allocation on a lease, or with 0 detaches it. See also `take_over`."""
         return run(self._core.attach(allocation, lease))
+
+    def caller(self) -> str:
+        """Returns the name by which the cluster identifies this client, as in `granted_by`."""
+        return run(self._core.caller())
 
     def get(self, name: str) -> Allocation:
         """Returns the allocation with this name, or raises `NotFound`."""

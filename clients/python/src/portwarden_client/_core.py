@@ -324,6 +324,7 @@ class Core(Generic[E]):
             self._revision.record(response.revision)
         return self._revision.value
 
+    @overload
     async def ensure(
         self,
         claim: Claim,
@@ -332,7 +333,27 @@ class Core(Generic[E]):
         priority: int = 0,
         preemptible: bool = False,
         time: Duration | None = None,
-    ) -> Ensured:
+    ) -> Ensured: ...
+    @overload
+    async def ensure(
+        self,
+        claim: Claim,
+        *,
+        wait_lease: int,
+        priority: int = 0,
+        preemptible: bool = False,
+        time: Duration | None = None,
+    ) -> Ensured | WaitingRequest: ...
+    async def ensure(
+        self,
+        claim: Claim,
+        *,
+        wait: Duration = 0,
+        wait_lease: int | None = None,
+        priority: int = 0,
+        preemptible: bool = False,
+        time: Duration | None = None,
+    ) -> Ensured | WaitingRequest:
         """Returns the allocation that has the name or the slot of the claim, or creates it.
 
         Of racing callers, at most one gets `created`, and it must start the instance. An allocation
@@ -347,8 +368,12 @@ class Core(Generic[E]):
         needs a slot and no uid. Racing callers share one request, and if its caller dies or gives
         up, another one joins the queue. The call returns as soon as any allocation fills the slot.
         A `stop` of the request ends only its sender's call, and the others then submit their
-        claims. So if a claim can become outdated, wait in `allocate`, which raises `NameTaken` for
-        all callers but one.
+        claims. So if a claim can become outdated, use `wait_lease`.
+
+        With `wait_lease`, the id of a lease, the call does not block. If the claim does not fit, it
+        returns the one request that waits for the slot, which stays until `stop` or the end of its
+        `lease`. No later call gets `created` for its grant. So let any replica start an
+        `uncollected` handover, or compare the allocation's `uid` with that of your request.
 
         A claim with a uid finds only that start of the instance. Replicas may share such a uid, so
         after a lost response `created` is false for all of them.
@@ -356,21 +381,44 @@ class Core(Generic[E]):
         Raises the errors of `allocate`. With a uid, it raises `StaleToken` if the allocation has
         ended, and `NameTaken` if it has another uid, or other ports or GPUs.
         """
+        return await self._ensure(claim, wait, wait_lease, priority, preemptible, time)
+
+    async def _ensure(
+        self,
+        claim: Claim,
+        wait: Duration,
+        wait_lease: int | None,
+        priority: int,
+        preemptible: bool,
+        time: Duration | None,
+    ) -> Ensured | WaitingRequest:
         _check_claim(claim)
         wait = to_seconds("wait", wait)
         options = {"priority": priority, "preemptible": preemptible, **_time_limit(time)}
-        if wait <= 0:
+        if wait <= 0 and wait_lease is None:
             return await self._ensure_now(claim, options)
 
         if not claim.slot or claim.uid or claim.adopt:
             raise ValueError("to wait in `ensure`, a claim needs a slot, and neither uid nor adopt")
-        return await self._ensure_in_queue(claim, options, wait)
+        if wait_lease is None:
+            return await self._ensure_in_queue(claim, options, wait)
+
+        if wait > 0:
+            raise ValueError("pass only one of wait and wait_lease")
+        check_type("wait_lease", wait_lease, int, "the id of a lease, such as lease.id")
+        options["waitLease"] = str(wait_lease)
+        deadline = self._caller.deadline()
+        response = await self._request_grant(self._send_ensure, [claim], options, deadline)
+        if response.waiting.names:
+            return response.waiting
+        return Ensured(response.allocation, response.created)
 
     async def _ensure_now(self, claim: Claim, options: dict[str, Any]) -> Ensured:
         deadline = self._caller.deadline()
         if claim.uid or claim.adopt:
             return await self._allocate_or_get(claim, options, deadline)
-        return await self._request_grant(self._send_ensure, [claim], options, deadline)
+        response = await self._request_grant(self._send_ensure, [claim], options, deadline)
+        return Ensured(response.allocation, response.created)
 
     async def _ensure_in_queue(self, claim: Claim, options: dict[str, Any], wait: float) -> Ensured:
         """Repeats until the slot is filled, by the request of this call or by a rival."""
@@ -398,21 +446,23 @@ class Core(Generic[E]):
         found = await self.allocations(name_prefix=slot)
         return next((held for held in found if held.slot == slot and held.fills_slot), None)
 
-    async def _send_ensure(self, request: dict[str, Any], deadline: float) -> Ensured:
+    async def _send_ensure(self, request: dict[str, Any], deadline: float) -> calls.EnsureResponse:
         response, was_retried = await self._caller.call_tracked(calls.ENSURE, request, deadline)
-        if not response.allocation.name:
+        if not response.allocation.name and not response.waiting.names:
             raise errors.OutcomeUnknown("the response lacks the allocation")
         self._revision.record(response.revision)
 
         # A delayed copy of the request would be granted once the other allocation has ended.
-        if was_retried and not response.created:
-            ids = [{"name": claim["name"], "uid": claim["uid"]} for claim in request["claims"]]
+        [claim] = request["claims"]
+        is_own = response.created or response.waiting.uid == claim["uid"]
+        if was_retried and not is_own:
+            ids = [{"name": claim["name"], "uid": claim["uid"]}]
             try:
                 await self._caller.call(calls.CANCEL, {"claims": ids}, deadline)
             except (errors.Refused, errors.Unavailable) as error:
                 why = f"cannot withdraw an earlier attempt: {error}"
                 raise errors.OutcomeUnknown(why) from error
-        return Ensured(response.allocation, response.created)
+        return response
 
     async def _allocate_or_get(
         self, claim: Claim, options: dict[str, Any], deadline: float
@@ -607,7 +657,7 @@ class Core(Generic[E]):
             return _target(given)
 
         names = [given]
-        caller = (await self._caller.call(calls.CALLER, {"endpointsOnly": True})).caller
+        caller = await self.caller()
         if caller.startswith("unix:") and "/" not in given:
             names.insert(0, f"{caller.removeprefix('unix:')}/{given}")
 
@@ -700,6 +750,13 @@ class Core(Generic[E]):
         """Puts your own allocation on a lease, or with 0 detaches it. See also `take_over`."""
         request = {**_holder(allocation), "lease": str(lease)}
         return (await self._caller.call(calls.ATTACH, request)).allocation
+
+    async def caller(self) -> str:
+        """Returns the name by which the cluster identifies this client, as in `granted_by`.
+
+        It is empty if the cluster does not identify its callers.
+        """
+        return (await self._caller.call(calls.CALLER, {"endpointsOnly": True})).caller
 
     async def get(self, name: str) -> Allocation:
         """Returns the allocation with this name, or raises `NotFound`."""
