@@ -2,8 +2,8 @@
 //! `cargo run --example scheduler -- 10 127.0.0.1:7601`.
 //!
 //! The replicas are equal: they elect no leader, and portwarden is their only store. Give all of
-//! them the same count. docs/guides/schedulers.md explains the calls. The scheduler of
-//! docs/tutorials/scheduler.md is simpler, because it leaves the supervision to `portwarden run`.
+//! them the same count. docs/guides/supervision.md explains the calls. Prefer the short path of
+//! docs/guides/schedulers.md, which leaves the supervision to `portwarden run`.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};

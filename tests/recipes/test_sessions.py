@@ -95,5 +95,5 @@ def test_jupyter_kernel_keeps_its_gpu_through_a_restart(machine: Machine) -> Non
     assert sweep.poll() is None
 
 
-def test_page_for_authors_of_schedulers(machine: Machine) -> None:
-    machine.replay(sessions("docs/guides/schedulers.md"))
+def test_page_on_own_supervision(machine: Machine) -> None:
+    machine.replay(sessions("docs/guides/supervision.md"))
