@@ -2,6 +2,7 @@
 
 Like llama-server, it listens at once, and responds with 503 until it has loaded its model.
 Afterwards, `GET /health` and `POST /v1/completions` return its name, which is in PORTWARDEN_NAME.
+`GET /pid` returns its process id at any time.
 
 scheduler.rs checks it with `GET /NAME`, and ends it with `DELETE /NAME`. Other names get 404, so a
 late request cannot end another server that has the port by then. With `--detach`, it listens only
@@ -29,7 +30,11 @@ def liveness() -> str:
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        if self.path not in ("/health", "/v1/completions", f"/{NAME}"):
+        if self.path == "/pid":
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(f"{os.getpid()}\n".encode())
+        elif self.path not in ("/health", "/v1/completions", f"/{NAME}"):
             self.send_error(404)
         elif time.monotonic() < LOADED_AT:
             self.send_error(503, "Loading model")

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import re
 import shlex
-import sys
+import shutil
 
-from machine import HOMES, PROGRAMS, Machine, own_root_cgroup, wait_for
+from fleet import PYTHON
+from machine import HOMES, PROGRAMS, TIMEOUT, Machine, own_root_cgroup, wait_for
 from pages import ROOT, blocks, sections
 from portwarden_client import Client
 
@@ -44,18 +45,26 @@ def test_readme_demo_and_shared_machine(machine: Machine) -> None:
 
 def test_readme_replicas_and_replaced_node(machine: Machine) -> None:
     readme = sections("README.md")
-    start, program, race = blocks(readme["For authors of schedulers: replicas on three nodes"])
+    start, race, crash = blocks(readme["For authors of schedulers: replicas on three nodes"])
     [replace] = blocks(readme["For operators: replace a node"])
     (HOMES / "root/target").mkdir()
-    (HOMES / "root/replica.py").write_text(program)
-    python = shlex.join(["env", f"PYTHONPATH={':'.join(sys.path)}", sys.executable])
-    machine.stand_in("python3", f'out=$({python} "$@"); echo "$out" | tee -a started')
-    with_prompts = re.sub(r"(?m)^(?=\S)", "$ ", start)
-    machine.replay(with_prompts + race)
-    with Client("127.0.0.1:7601") as pw:
-        assert [held.phase for held in pw.allocations()] == ["BOUND"] * 3
+    shutil.copytree(ROOT / "examples", HOMES / "root/examples")
+    machine.stand_in("python3", f'exec {PYTHON} "$@"')
+    machine.replay(re.sub(r"(?m)^(?=\S)", "$ ", start))
+    pw = machine.enter_context(Client("127.0.0.1:7601", timeout=TIMEOUT))
+
+    def replay_with_pause(session: str, ports: list[int]) -> None:
+        def listed() -> list[int]:
+            return sorted(held.port() for held in pw.allocations() if held.state == "ACTIVE")
+
+        commands, resolve, output = session.partition("$ portwarden resolve")
+        machine.replay(commands)
+        wait_for(lambda: listed() == ports, f"servers listen on {ports}", interval=0.2)
+        machine.replay(resolve + output)
+
+    replay_with_pause(race, [20000, 20001, 20002])
+    replay_with_pause(crash, [20001, 20002, 20003])
     machine.replay(replace, RAFT_STATE, LAG_OR_TOKEN)
-    assert (HOMES / "root/started").read_text().count("start") == 3
 
 
 def test_tutorial_shared_machine(machine: Machine) -> None:
