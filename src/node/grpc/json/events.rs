@@ -16,7 +16,7 @@ use std::future::ready;
 use std::mem::replace;
 
 use axum::http;
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName};
 use axum::response::IntoResponse as _;
 use futures::FutureExt as _;
 use futures::StreamExt as _;
@@ -71,7 +71,12 @@ pub async fn watch(
     let events = events.take_while(move |events| ready(!replace(&mut has_ended, events.is_err())));
     let events = events.map(|events| Ok::<_, Infallible>(events.unwrap_or_else(end)));
 
-    let headers = [(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-cache")];
+    let headers = [
+        (CONTENT_TYPE, "text/event-stream"),
+        (CACHE_CONTROL, "no-cache"),
+        // Without this header, a default nginx holds the events back until its buffer is full.
+        (HeaderName::from_static("x-accel-buffering"), "no"),
+    ];
     Ok((headers, axum::body::Body::from_stream(events)).into_response().map(Body::new))
 }
 
