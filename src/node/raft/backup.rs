@@ -29,7 +29,8 @@ use portwarden_table::{
 };
 
 use super::convert;
-use super::state_machine::{ApplyObserver, StateMachine, Table};
+use super::panicked_entry::PanickedEntry;
+use super::state_machine::{ApplyError, ApplyObserver, StateMachine, Table};
 use super::types::{NodeId, SnapshotMeta};
 
 /// The log index of a restored table. Only a quorum of the new cluster can commit a later entry.
@@ -201,15 +202,50 @@ impl ApplyObserver for NoObserver {
     fn applied(&self, _: &Origin, _: &Command, _: &Applied, _: &[Event]) {}
 }
 
+/// The content of the data directory of a stopped node.
+#[derive(Debug)]
+pub struct Salvaged {
+    pub table: Table,
+    /// The last entry of the log or of the snapshot.
+    pub last: Option<Position>,
+    /// The first entry that panics. The table has neither this entry nor a later one.
+    pub panicked: Option<PanickedEntry>,
+}
+
 /// Reads the table from the data directory of a stopped node. It has the newest snapshot and every
 /// log entry, including those that were not committed. So it has every acknowledged change that
 /// this node received, but none that only other nodes have.
-pub fn salvage(data: &DataDir) -> Result<Table, StoreError> {
+pub fn salvage(data: &DataDir) -> Result<Salvaged, StoreError> {
+    let mut end = u64::MAX;
+    let mut panicked = None;
+    let table = loop {
+        match replay(data, end) {
+            Ok(table) => break table,
+            Err(ApplyError::Store(error)) => return Err(error),
+            // The panic has spoilt the table, so the replay begins again.
+            Err(ApplyError::Panicked(entry)) => {
+                end = entry.index;
+                panicked = Some(entry);
+            }
+        }
+    };
+
+    let (_, last_in_log) = data.log()?.bounds();
+    let last = if panicked.is_some() {
+        last_in_log
+    } else {
+        table.applied.as_ref().map(convert::position)
+    };
+    Ok(Salvaged { table, last, panicked })
+}
+
+/// Loads the newest snapshot, and applies the log entries before the index `end`.
+fn replay(data: &DataDir, end: u64) -> Result<Table, ApplyError> {
     let log = data.log()?;
     let (mut machine, view) = StateMachine::open(data.snapshots()?, Arc::new(NoObserver))?;
     let mut next = view.table().applied.map_or(0, |at| at.index + 1);
-    loop {
-        let records = log.read(next..u64::MAX, SALVAGE_BYTES)?;
+    while next < end {
+        let records = log.read(next..end, SALVAGE_BYTES)?;
         let Some(last) = records.last() else { break };
         next = last.at.index + 1;
         for record in &records {

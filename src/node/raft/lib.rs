@@ -40,6 +40,7 @@ mod election_pause;
 mod flow;
 mod identity;
 mod log;
+mod panicked_entry;
 mod peer_client;
 mod peer_server;
 mod shutdown_requests;
@@ -47,7 +48,8 @@ mod state_machine;
 mod types;
 
 pub use backup::{
-    Backup, RESTORED_INDEX, RestoreError, predecessor, restore, restore_into, salvage, write_backup,
+    Backup, RESTORED_INDEX, RestoreError, Salvaged, predecessor, restore, restore_into, salvage,
+    write_backup,
 };
 pub use config::{
     CALL_MAX_BYTES, ENTRIES_IN_FLIGHT_MAX, HEARTBEAT_INTERVAL, LEADER_LEASE,
@@ -59,6 +61,7 @@ pub use convert::{position, read_log_id, read_progress, wire_progress};
 pub use election_pause::ElectionPause;
 pub use identity::{ClusterCell, ClusterMismatch, LocalIdentity};
 pub use log::RaftLog;
+pub use panicked_entry::PanickedEntry;
 pub use peer_client::{Dial, ForwardError, JoinError, Links, PeerClient, PeerNetwork};
 pub use peer_server::{PeerHooks, PeerRoutes, RaftCell, peer_service, peer_transport};
 pub use state_machine::{

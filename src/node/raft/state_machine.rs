@@ -20,9 +20,11 @@
 //! only when a reader asks for one, and drops its own reference before it applies the next entry.
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
+use fail::fail_point;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
 use metrics::histogram;
@@ -30,15 +32,15 @@ use nix::time::ClockId;
 use openraft::entry::RaftPayload as _;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
-use portwarden_identity::Principal;
 use portwarden_planted::{self as planted, Bug};
-use portwarden_storage::{SnapshotFile, SnapshotStore, StoreError, fatal};
+use portwarden_storage::{SnapshotFile, SnapshotStore, StoreError, exit_after_panic, panic_text};
 use portwarden_table::{self as table, Applied, Checkpoint, Command, Event, Leader, Origin, Specs};
 use portwarden_util::{BackgroundDrop, spawn_blocking};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::convert;
+use super::panicked_entry::PanickedEntry;
 use super::types::{
     Batch, BatchReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
@@ -160,7 +162,18 @@ impl Current {
 /// Exits the process, because the lock is poisoned. A command has panicked, and may have changed
 /// only a part of the table.
 fn poisoned() -> ! {
-    fatal("the table is inconsistent", &"a command panicked while it was applied")
+    exit_after_panic("the table is inconsistent, because a change of it has panicked")
+}
+
+/// Why a log entry was not applied.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ApplyError {
+    /// This version cannot read or apply the entry. The table has not changed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The table may have only a part of the entry, and must not be used any more.
+    #[error("{0}")]
+    Panicked(PanickedEntry),
 }
 
 /// Applies log entries to the table. The module documentation describes it.
@@ -208,8 +221,19 @@ impl StateMachine {
     }
 
     /// Applies an entry without a running Raft: for the recovery of a data directory.
-    pub(super) fn apply_offline(&mut self, entry: &Entry) -> Result<(), StoreError> {
-        self.apply_one(entry.log_id, &entry.payload).map(drop)
+    pub(super) fn apply_offline(&mut self, entry: &Entry) -> Result<(), ApplyError> {
+        self.apply_one(&mut self.view.change().table, entry).map(drop)
+    }
+
+    /// Applies a committed entry. If it panics, the process exits while the table is still locked,
+    /// so no reader sees a part of the entry.
+    fn apply_or_exit(&mut self, entry: &Entry) -> Result<BatchReply, StoreError> {
+        let mut current = self.view.change();
+        match self.apply_one(&mut current.table, entry) {
+            Ok(reply) => Ok(reply),
+            Err(ApplyError::Store(error)) => Err(error),
+            Err(ApplyError::Panicked(entry)) => entry.exit(),
+        }
     }
 
     /// Implements the planted bug [`Bug::ExpiryOutsideLog`].
@@ -223,29 +247,24 @@ impl StateMachine {
         self.published();
     }
 
-    /// Applies one log entry. If it fails, the table has not changed.
-    fn apply_one(
-        &mut self,
-        at: LogId,
-        payload: &super::types::EntryPayload,
-    ) -> Result<BatchReply, StoreError> {
+    fn apply_one(&self, table: &mut Table, entry: &Entry) -> Result<BatchReply, ApplyError> {
+        let (at, payload) = (entry.log_id, &entry.payload);
         if let EntryPayload::Normal(batch) = payload {
             check_feature_level(batch)?;
         }
 
-        let mut current = self.view.change();
-        let Table { applied, membership, state } = &mut current.table;
+        let Table { applied, membership, state } = table;
         if let Some(new) = payload.get_membership() {
             // The first membership sets the feature level of a new cluster.
             if membership.nodes().next().is_none()
                 && let Some(level) = new.nodes().map(|(_, member)| member.begins_at_level).max()
             {
                 if level < table::FEATURE_LEVEL_MIN {
-                    return Err(StoreError::FeatureLevelTooOld { found: level });
+                    return Err(StoreError::FeatureLevelTooOld { found: level }.into());
                 }
                 if level > table::FEATURE_LEVEL {
                     let known = table::FEATURE_LEVEL;
-                    return Err(StoreError::FeatureLevel { found: level, known });
+                    return Err(StoreError::FeatureLevel { found: level, known }.into());
                 }
                 state.feature_level = level;
             }
@@ -259,14 +278,38 @@ impl StateMachine {
         *applied = Some(at);
 
         let EntryPayload::Normal(batch) = payload else { return Ok(BatchReply::default()) };
+        let mut results = Vec::with_capacity(batch.commands().len());
+        let apply = AssertUnwindSafe(|| self.apply_commands(state, at, batch, &mut results));
+        match catch_unwind(apply) {
+            Ok(()) => Ok(BatchReply { applied: results, ..BatchReply::default() }),
+            Err(panic) => Err(ApplyError::Panicked(PanickedEntry {
+                index: at.index,
+                batch: batch.clone(),
+                completed: results.len(),
+                message: panic_text(&*panic).into(),
+            })),
+        }
+    }
+
+    /// Applies the commands of an entry in their order, and appends the result of each one.
+    fn apply_commands(
+        &self,
+        state: &mut table::State,
+        at: LogId,
+        batch: &Batch,
+        results: &mut Vec<Applied>,
+    ) {
         let leader = Leader { term: at.leader_id.term, node: at.leader_id.node_id };
         let mut origin = Origin { leader, at: batch.at(), caller: None };
         let mut budget = table::EntryBudget::default();
-        let apply = |((command, caller), number): ((&Command, Option<&Arc<Principal>>), u32)| {
+
+        for ((command, caller), number) in batch.commands().iter().zip(batch.callers()).zip(0..) {
             origin.caller = caller.cloned();
             let altered = with_process_id(command);
             let command = altered.as_ref().unwrap_or(command);
             let (applied, events) = budget.apply(state, &origin, command);
+            // A test can let one kind of command panic, for example with `quarantine=panic`.
+            fail_point!(command.kind());
             self.observer.applied(&origin, command, &applied, &events);
             if let Command::Checkpoint(checkpoint) = command {
                 self.observer.checkpoint((at.index, number), checkpoint, state);
@@ -277,10 +320,8 @@ impl StateMachine {
             while let Some((applied, events)) = budget.dispatch(state, &origin) {
                 self.observer.applied(&origin, &Command::Dispatch, &applied, &events);
             }
-            applied
-        };
-        let applied = batch.commands().iter().zip(batch.callers()).zip(0..).map(apply).collect();
-        Ok(BatchReply { applied, ..BatchReply::default() })
+            results.push(applied);
+        }
     }
 
     /// The specs of the workers on which the allocations in the responses are. They travel with the
@@ -393,7 +434,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             // The task can move to another thread between two entries, so the time is taken for
             // each entry.
             let before = processor_time();
-            let mut reply = self.apply_one(entry.log_id, &entry.payload)?;
+            let mut reply = self.apply_or_exit(&entry)?;
             if let Some(responder) = responder {
                 reply.specs = Arc::new(self.specs(&reply.applied));
                 answers.push((responder, reply));
@@ -488,10 +529,10 @@ mod tests {
             let batch = Batch::new(table::Millis(0), commands);
             Entry { log_id, payload: EntryPayload::Normal(batch) }
         };
-        machine.apply_offline(&entry(1, vec![grant.clone()])).unwrap();
+        machine.apply_or_exit(&entry(1, vec![grant.clone()])).unwrap();
         let before = view.table();
         let level = Command::SetFeatureLevel { level: UNKNOWN_LEVEL };
-        let error = machine.apply_offline(&entry(2, vec![grant, level])).unwrap_err();
+        let error = machine.apply_or_exit(&entry(2, vec![grant, level])).unwrap_err();
         assert!(matches!(error, StoreError::FeatureLevel { found: UNKNOWN_LEVEL, .. }), "{error}");
         let after = view.table();
         assert_eq!((after.applied, &after.state), (before.applied, &before.state));
@@ -509,7 +550,7 @@ mod tests {
             let membership = openraft::Membership::new(vec![[1].into()], nodes).unwrap();
             let leader_id = openraft::vote::leader_id_adv::LeaderId { term: 0, node_id: 1 };
             let log_id = LogId { leader_id, index: 0 };
-            machine.apply_offline(&Entry { log_id, payload: EntryPayload::Membership(membership) })
+            machine.apply_or_exit(&Entry { log_id, payload: EntryPayload::Membership(membership) })
         };
         for level in 0..table::FEATURE_LEVEL_MIN {
             assert!(matches!(bootstrap(level), Err(StoreError::FeatureLevelTooOld { .. })));

@@ -87,6 +87,9 @@ pub use snapshot::{Incoming, SnapshotFile, SnapshotStore, write_snapshot, write_
 pub use space::{Reserve, free_bytes};
 pub use staging::Staging;
 pub use succession::{replaced_dir, successor_dir};
-pub use sync::{FATAL_EXIT, exit_at_once, fatal, panic_text, set_exit_handler, sync_file_range};
+pub use sync::{
+    FATAL_EXIT, PANIC_EXIT, exit_after_panic, exit_at_once, fatal, panic_text, set_exit_handler,
+    sync_file_range,
+};
 #[cfg(any(test, feature = "testing"))]
 pub use testing::SimulatedDisk;

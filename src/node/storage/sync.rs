@@ -45,9 +45,10 @@ pub(super) fn verify() -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Exit status of a node whose disk failed or whose critical thread panicked (`EX_IOERR` in
-/// sysexits.h).
+/// Exit status of a node whose disk or whose storage has failed (`EX_IOERR` in sysexits.h).
 pub const FATAL_EXIT: c_int = 74;
+/// Exit status of a node after a bug has caused a panic, as of any Rust program.
+pub const PANIC_EXIT: c_int = 101;
 
 /// Exits the process at once after an error that leaves the state of the disk unknown. Requests in
 /// flight get no response, so their outcome is unknown to the clients. No destructor runs, and
@@ -55,6 +56,14 @@ pub const FATAL_EXIT: c_int = 74;
 pub fn fatal(what: &str, error: &dyn std::fmt::Display) -> ! {
     tracing::error!(%error, "{what}; the process exits");
     exit_at_once(FATAL_EXIT, &format!("{what}: {error}; the process exits"))
+}
+
+/// Exits the process at once after a panic, like [`fatal`]. The status differs, so that nobody
+/// looks for the cause in the disk.
+pub fn exit_after_panic(why: &str) -> ! {
+    let text = format!("{why}; the process exits. Please report this bug");
+    tracing::error!("{text}");
+    exit_at_once(PANIC_EXIT, &text)
 }
 
 /// Set by [`set_exit_handler`].

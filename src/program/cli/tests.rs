@@ -649,6 +649,7 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ("up --replace", "--restore"),
         ("up --restore f --force", "--replace"),
         ("recover --id 1", "--from"),
+        ("recover --inspect --stop-before-panic", "--stop-before-panic"),
         ("up --address 10.0.0.1:7601", "without a port"),
         ("up --join a:1,b:1", "one HOST or HOST:PORT"),
         ("demo --replicas 25", "1..=24"),

@@ -18,9 +18,12 @@ use anyhow::Context as _;
 use itertools::Itertools as _;
 use portwarden_client::{ClientTls, replaced_clusters_dir};
 use portwarden_listener::tls::TlsFiles;
-use portwarden_raft::{Backup, NodeId, RestoreError, Table, predecessor, restore, salvage};
+use portwarden_raft::{
+    Backup, NodeId, PanickedEntry, RestoreError, Salvaged, Table, predecessor, restore, salvage,
+};
 use portwarden_server::history::{recover_history, restore_history};
 use portwarden_server::{Credentials, backups, wall_clock};
+use portwarden_storage::codec::Position;
 use portwarden_storage::{DataDir, Staging, StoreError, replaced_dir, successor_dir};
 use portwarden_table::{Predecessor, State, Worker, WorkerPhase};
 use serde::Serialize;
@@ -182,6 +185,9 @@ pub struct Survivor {
     /// The state after all entries of the log. The last entries may not be committed. They are
     /// applied anyway, because some of them may have been acknowledged.
     pub table: Table,
+    last: Option<Position>,
+    /// The first entry that panics. The table then ends before it.
+    pub panicked: Option<PanickedEntry>,
 }
 
 impl Survivor {
@@ -194,8 +200,8 @@ impl Survivor {
             StoreError::RetiredData { .. } => usage(error.to_string()),
             error => error.into(),
         })?;
-        let table = salvage(&data)?;
-        Ok(Survivor { data, id, table })
+        let Salvaged { table, last, panicked } = salvage(&data)?;
+        Ok(Survivor { data, id, table, last, panicked })
     }
 
     /// Like [`Survivor::read`], for a recovery in place.
@@ -265,14 +271,15 @@ impl Survivor {
     }
 
     pub fn log_end(&self) -> LogEnd {
-        let last = self.table.applied;
+        let last = self.last;
         LogEnd {
             cluster_id: self.cluster().cluster_id,
             node: self.id,
-            term: last.map_or(0, |last| last.leader_id.term),
-            leader: last.map_or(0, |last| last.leader_id.node_id),
+            term: last.map_or(0, |last| last.term),
+            leader: last.map_or(0, |last| last.node),
             index: last.map_or(0, |last| last.index),
             revision: self.table.state.revision.0,
+            panics_at: self.panicked.as_ref().map(|entry| entry.index),
         }
     }
 
@@ -333,7 +340,10 @@ pub struct LogEnd {
     pub term: u64,
     pub leader: NodeId,
     pub index: u64,
+    /// The revision that a recovery from this node would keep.
     pub revision: u64,
+    /// The index of the first entry that panics.
+    pub panics_at: Option<u64>,
 }
 
 /// A file in a `--backup-dir`, and the JSON of `snapshot inspect DIR`.

@@ -2,3 +2,4 @@
 
 mod backups;
 mod old_data;
+mod panics;

@@ -11,6 +11,7 @@ use portwarden_daemon::parse::InitialCluster;
 use portwarden_daemon::paths;
 use portwarden_daemon::restore::{Created, LogEnd, NewCluster, Survivor};
 
+use crate::error::{CONFLICT, with_hint};
 use crate::globals::Globals;
 use crate::operator::snapshot::{note_old_cluster, print_created};
 use crate::output;
@@ -46,7 +47,11 @@ The command fails with exit code 4 while the address of another member accepts
 connections, unless the node there is empty or of an unrelated cluster. With
 TLS, that check needs --ca, --cert and --key of a node, except under `up`. It
 also fails while silent voters could form a majority with the survivor. Use
---force if you know that they are gone.")]
+--force if you know that they are gone.
+
+If all nodes exit because one entry of the log panics, this command shows that
+entry, and fails with exit code 4 too. With --stop-before-panic, it recovers
+the state before that entry, and drops the rest of the log.")]
 pub struct Args {
     /// Data directory of the stopped node; with --from, the new directory [default: that of
     /// `portwarden up`]
@@ -65,6 +70,9 @@ pub struct Args {
     /// Continue even if other members may be alive
     #[arg(long)]
     force: bool,
+    /// Drop a log entry that panics, and all later ones
+    #[arg(long, conflicts_with = "inspect")]
+    stop_before_panic: bool,
     /// Only show the last log entry; recover from the survivor with the newest one
     #[arg(long, conflicts_with = "force")]
     inspect: bool,
@@ -79,16 +87,37 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         None => Survivor::read_own(&data_dir)?,
     };
     let end = survivor.log_end();
+    if let Some(entry) = &survivor.panicked {
+        output::note(&entry.to_string());
+        for command in entry.commands() {
+            output::note(&command);
+        }
+    }
+
     if args.inspect {
         return output::print(globals.output, &end, || describe_log(&end));
+    }
+    if let Some(index) = end.panics_at
+        && !args.stop_before_panic
+    {
+        return Err(with_hint(
+            CONFLICT,
+            format!("log entry {index} of node {} panics; nothing was changed", end.node),
+            "a version without this bug loses nothing. To drop this entry and all later ones \
+             instead, pass --stop-before-panic",
+        ));
     }
     if !args.force {
         survivor.check_others_are_down(tls?).await?;
     }
 
+    let position = match end.panics_at {
+        Some(index) => format!("before log entry {index}, in a log that ends at {end}"),
+        None => format!("at {end}"),
+    };
     output::note(&format!(
-        "recovering the state of node {}: revision {}, at {end}; later changes are lost, even if \
-         they were acknowledged",
+        "recovering the state of node {}: revision {}, {position}; later changes are lost, even \
+         if they were acknowledged",
         end.node, end.revision,
     ));
 
