@@ -28,6 +28,7 @@ const CHANGES_MAX: usize = 5;
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     HungDisk,
+    LowDisk,
     PowerCut,
     Pause,
     Partition,
@@ -101,17 +102,18 @@ impl Sim {
     }
 
     /// Starts a random fault of a node, and returns its description. Half of the faults are hung
-    /// disks, because only such a node still responds.
+    /// disks, because such a node still responds.
     fn inflict(&mut self, at: usize, rng: &mut StdRng) -> String {
-        let silent = [Fault::PowerCut, Fault::Pause, Fault::Partition];
+        let others = [Fault::LowDisk, Fault::PowerCut, Fault::Pause, Fault::Partition];
         let fault =
-            if rng.random() { Fault::HungDisk } else { *silent.choose(rng).expect("a fault") };
+            if rng.random() { Fault::HungDisk } else { *others.choose(rng).expect("a fault") };
         let what = format!("{fault:?} of {}", self.role_and_id(at));
         self.fault(&what);
 
         let host = self.cluster.nodes[at].host;
         match fault {
             Fault::HungDisk => self.cluster.nodes[at].disk.hang(),
+            Fault::LowDisk => self.cluster.nodes[at].set_low(true),
             Fault::PowerCut => self.kill(at, 0, true),
             Fault::Pause => self.world.pause(host, true),
             Fault::Partition => {

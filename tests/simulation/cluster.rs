@@ -32,6 +32,9 @@ use crate::world::{HostId, Net, World};
 /// The reason with which the process of a node ends after a request to stop.
 pub const STOPPED: &str = "it was stopped";
 
+/// The free space of a low disk, which is far below the default of `--low-space`.
+const LOW_BYTES: u64 = 1 << 20;
+
 const PEER_PORT: u16 = 7701;
 const CLIENT_PORT: u16 = 7601;
 
@@ -148,6 +151,11 @@ impl NodeSlot {
         self.stop.notify_one();
     }
 
+    /// Lets the disk report that it is low on space, or that it has plenty.
+    pub fn set_low(&self, is_low: bool) {
+        self.disk.set_free_bytes(is_low.then_some(LOW_BYTES));
+    }
+
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -191,10 +199,8 @@ impl NodeSlot {
             snapshot_every: settings.snapshot_every,
             upkeep: Upkeep {
                 checkpoint_every: settings.checkpoint_every,
-                // The free space of the real disk would make the run unrepeatable.
-                low_space_bytes: 0,
-                // The history depends on that space too, and the simulated disk does not hold its
-                // file.
+                // The history depends on the free space of the real disk, which would make the run
+                // unrepeatable. The simulated disk does not hold its file.
                 history: Retention { bytes: 0, ..Retention::default() },
                 ..Upkeep::default()
             },

@@ -24,7 +24,7 @@
 //! | [`changes`] | changes of the members during faults that do not end |
 //! | [`backlog`] | a leader that fails while it serves a long queue |
 //! | [`outage`] | a leader that continues after a time without a quorum |
-//! | [`slow_disks`] | a leader that dies while disks are slow |
+//! | [`sick_nodes`] | a leader that dies beside slow disks, low disks and narrow links |
 //! | [`restore`] | a new cluster from a backup, whose workers are silent |
 //! | [`background`] | membership changes and reboots, which take a while |
 //! | [`invariants`] | the checks after each step |
@@ -57,9 +57,9 @@ mod restore;
 mod run;
 mod runner;
 mod scenario;
+mod sick_nodes;
 mod sim;
 mod site;
-mod slow_disks;
 mod spares;
 mod trace;
 mod world;

@@ -48,6 +48,8 @@ pub const KINDS: &[Kind] = &[
     Kind { name: "bridge", begin: bridge, weight: 1 },
     Kind { name: "slow-links", begin: slow_links, weight: 2 },
     Kind { name: "lossy", begin: lossy, weight: 2 },
+    Kind { name: "narrow-links", begin: narrow_links, weight: 2 },
+    Kind { name: "low-disk", begin: low_disk, weight: 1 },
     Kind { name: "slow-disk", begin: slow_disk, weight: 2 },
     Kind { name: "broken-disk", begin: broken_disk, weight: 2 },
     Kind { name: "clock", begin: clock, weight: 1 },
@@ -378,14 +380,44 @@ fn lossy(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     degrade(sim, rng, quality)
 }
 
+/// Drops the large messages between one node and the others, and in half of the cases between that
+/// node and the clients too.
+fn narrow_links(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
+    let at = sim.cluster.running().choose(rng)?;
+    let host = sim.cluster.nodes[at].host;
+    let mut others = sim.cluster.hosts();
+    others.retain(|other| *other != host);
+    if rng.random() {
+        others.extend(&sim.clients);
+    }
+
+    let pairs = both_ways(&[host], &others);
+    pairs.iter().for_each(|(from, to)| sim.world.net.set_narrow(*from, *to, true));
+    let end = move |sim: &mut Sim| {
+        pairs.iter().for_each(|(from, to)| sim.world.net.set_narrow(*from, *to, false));
+    };
+    Some((format!("{} and hosts {others:?}", ids(sim, &[at])), Box::new(end)))
+}
+
 // Faults of disks and clocks.
+
+/// Lets the disks of some nodes report that they are low on space.
+fn low_disk(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
+    let count = rng.random_range(1..=sim.cluster.nodes.len());
+    let nodes = random_nodes(sim, rng, count);
+    nodes.iter().for_each(|at| sim.cluster.nodes[*at].set_low(true));
+    let what = ids(sim, &nodes);
+    let end =
+        move |sim: &mut Sim| nodes.iter().for_each(|at| sim.cluster.nodes[*at].set_low(false));
+    Some((what, Box::new(end)))
+}
 
 /// Makes the disks of some nodes slow. In a fifth of the cases a write takes up to a minute.
 fn slow_disk(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
-    let count = rng.random_range(1..=majority(sim));
+    let count = rng.random_range(1..=sim.cluster.nodes.len());
     let nodes = random_nodes(sim, rng, count);
     let hangs = rng.random_bool(0.2);
-    let latency = if hangs { 2_000..60_000 } else { 10..900 };
+    let latency = if hangs { 2_000..60_000 } else { 10..2_000 };
     let latency = Duration::from_millis(rng.random_range(latency));
     let disk = |sim: &Sim, at: usize| sim.cluster.nodes[at].disk.clone();
     nodes.iter().for_each(|at| disk(sim, *at).set_latency(latency));

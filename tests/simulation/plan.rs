@@ -51,7 +51,7 @@ pub struct Plan {
     pub outage: Option<Duration>,
     /// True if the run ends with changes of the members during faults. A restore has precedence.
     pub changes_members: bool,
-    /// The longest sync, if the run lets the leader die while disks are slow.
+    /// The longest sync, if the run checks the progress beside [sick nodes](crate::sick_nodes).
     pub slow_sync: Option<Duration>,
 }
 

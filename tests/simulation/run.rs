@@ -164,12 +164,11 @@ impl Sim {
     /// membership changes are complete.
     fn heal(&mut self) -> Result<(), Failure> {
         self.ambush = None;
-        self.world.net.mend_all();
+        self.heal_links_and_disks();
         for at in 0..self.cluster.nodes.len() {
             let host = self.cluster.nodes[at].host;
             self.world.pause(host, false);
             self.world.set_wall_skew(host, 0);
-            self.cluster.nodes[at].disk.set_latency(self.plan.settings.disk_latency);
         }
         self.start_what_is_down();
         self.recorder.put(|at| Record::Healed { at });
@@ -179,6 +178,14 @@ impl Sim {
             Ok(sim.pending.iter().map(|pending| format!("{pending:?}")).collect())
         })?;
         self.wait_for_size()
+    }
+
+    pub fn heal_links_and_disks(&self) {
+        self.world.net.mend_all();
+        for slot in &self.cluster.nodes {
+            slot.disk.set_latency(self.plan.settings.disk_latency);
+            slot.set_low(false);
+        }
     }
 
     /// Runs the simulation until `left` returns an empty list. Fails after `within`, with `what`
@@ -231,7 +238,7 @@ impl Sim {
 
     /// Starts all nodes that are down, and stops the processes over copies of data directories.
     /// This includes nodes that had to stop before the end of the faults, and ended only now.
-    fn start_what_is_down(&mut self) {
+    pub fn start_what_is_down(&mut self) {
         self.cluster.stop_copies(&mut self.world);
         for at in 0..self.cluster.nodes.len() {
             if self.cluster.nodes[at].state == NodeState::Down {
@@ -347,7 +354,7 @@ impl Sim {
             self.check_backlog()?;
         }
         if let Some(sync) = self.plan.slow_sync {
-            self.check_slow_disks(sync)?;
+            self.check_sick_nodes(sync)?;
         }
         for held in self.table()?.allocations {
             let authority = Some(v1::release_request::Authority::Token(held.token));

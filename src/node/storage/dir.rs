@@ -35,7 +35,9 @@ use super::purge_limit::Coverage;
 use super::succession::{self, REPLACED_IDENTITY};
 #[cfg(any(test, feature = "testing"))]
 use super::testing::SimulatedDisk;
-use super::{LogStore, SnapshotStore, StoreError, oldest_level, open_regular_file, secure_dir};
+use super::{
+    LogStore, Reserve, SnapshotStore, StoreError, oldest_level, open_regular_file, secure_dir,
+};
 
 const FORMAT: u32 = super::codec::VERSION as u32;
 const CHECKSUM: &str = "crc32 ";
@@ -423,6 +425,15 @@ impl DataDir {
         }
         let log = LogStore::open_in(&path, coverage, self.lock.clone())?;
         Ok(opened.log.insert(log).clone())
+    }
+
+    /// Describes a reserve of `bytes` bytes in this directory. [`Reserve::tend`] creates it.
+    pub fn reserve(&self, bytes: u64) -> Reserve {
+        #[cfg(any(test, feature = "testing"))]
+        if let Some(disk) = &self.disk {
+            return Reserve::simulated(&self.path, disk.clone());
+        }
+        Reserve::new(&self.path, bytes)
     }
 
     /// Opens the snapshots. The first call checks them and renames damaged ones.

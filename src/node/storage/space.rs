@@ -18,6 +18,8 @@ use rustix::io::Errno;
 
 use super::StoreError;
 use super::files::sync_dir;
+#[cfg(any(test, feature = "testing"))]
+use super::testing::SimulatedDisk;
 
 /// Name of the reserve file.
 const FILE: &str = "reserve";
@@ -38,12 +40,24 @@ pub fn free_bytes(dir: &Path) -> Result<u64, StoreError> {
 pub struct Reserve {
     dir: PathBuf,
     bytes: u64,
+    /// A simulated disk has no reserve file, and reports its own free space.
+    #[cfg(any(test, feature = "testing"))]
+    disk: Option<SimulatedDisk>,
 }
 
 impl Reserve {
-    /// Describes a reserve of `bytes` bytes. [`Reserve::tend`] creates it.
-    pub fn new(dir: &Path, bytes: u64) -> Reserve {
-        Reserve { dir: dir.to_path_buf(), bytes }
+    pub(super) fn new(dir: &Path, bytes: u64) -> Reserve {
+        Reserve {
+            dir: dir.to_path_buf(),
+            bytes,
+            #[cfg(any(test, feature = "testing"))]
+            disk: None,
+        }
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn simulated(dir: &Path, disk: SimulatedDisk) -> Reserve {
+        Reserve { disk: Some(disk), ..Reserve::new(dir, 0) }
     }
 
     /// Deletes or creates the reserve if necessary, and returns the free bytes afterwards.
@@ -54,6 +68,11 @@ impl Reserve {
     /// [`StoreError::Io`] if the free space cannot be determined, or the reserve cannot be deleted
     /// or created.
     pub fn tend(&self, low_bytes: u64) -> Result<u64, StoreError> {
+        #[cfg(any(test, feature = "testing"))]
+        if let Some(disk) = &self.disk {
+            return Ok(disk.free_bytes());
+        }
+
         let free = free_bytes(&self.dir)?;
         let held = reserve_bytes(&self.dir);
         if held > 0 && free < held {

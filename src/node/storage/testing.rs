@@ -1,5 +1,5 @@
 //! A disk in memory for simulations. It survives a crash of its node, and then contains only the
-//! flushed writes. Simulations can also make it slow, or let it hang or fail.
+//! flushed writes. Simulations can also make it slow or low on space, or let it hang or fail.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,6 +18,8 @@ use super::disk::{COMMITTED, Changes, Disk, Key, Pairs, VOTE};
 
 /// The latency of a disk that hangs: a year, which is longer than any simulation.
 const HANG_DELAY: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The free space of a disk without a limit.
+const PLENTY_BYTES: u64 = 1 << 40;
 
 /// Clones share the same disk.
 #[derive(Debug, Clone, Default)]
@@ -33,6 +35,8 @@ struct State {
     pending: Vec<Change>,
     /// Duration of a flush.
     latency: watch::Sender<Duration>,
+    /// The free space that the disk reports, if it is limited. Writes succeed nevertheless.
+    free_bytes: Option<u64>,
     fails: bool,
     flushes: u64,
 }
@@ -126,6 +130,15 @@ impl SimulatedDisk {
                 return;
             }
         }
+    }
+
+    /// Sets the free space that the disk reports. `None` is a disk with plenty of space.
+    pub fn set_free_bytes(&self, bytes: Option<u64>) {
+        self.state().free_bytes = bytes;
+    }
+
+    pub(super) fn free_bytes(&self) -> u64 {
+        self.state().free_bytes.unwrap_or(PLENTY_BYTES)
     }
 
     /// Lets every write and flush fail until the next crash.

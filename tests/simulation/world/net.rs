@@ -33,6 +33,8 @@ pub type HostId = usize;
 const WINDOW_BYTES: usize = 256 << 10;
 /// Maximum size of one segment.
 const SEGMENT_BYTES: usize = 64 << 10;
+/// A narrow link drops the segments that are larger than this.
+const NARROW_BYTES: usize = 1_400;
 /// The first retransmission timeout of TCP. It doubles each time.
 const RETRANSMIT: Duration = Duration::from_millis(200);
 /// Maximum time from the repair of a link until TCP sends a segment again.
@@ -122,10 +124,22 @@ struct Listener {
 struct Link {
     quality: Quality,
     cut: bool,
+    /// The link drops large segments, as with a wrong MTU.
+    is_narrow: bool,
     /// Applies to the connections that the sender of this link has opened.
     block: Option<Block>,
     /// Segments that wait for the repair of the link.
     waiting: Vec<Segment>,
+}
+
+impl Link {
+    /// Whether the segment cannot pass a narrow link: it is large, or an earlier one of its
+    /// connection has not passed.
+    fn is_too_narrow_for(&self, segment: &Segment) -> bool {
+        let is_large = matches!(&segment.payload, Payload::Data(data) if data.len() > NARROW_BYTES);
+        let is_earlier = |other: &Segment| other.connection == segment.connection;
+        self.is_narrow && (is_large || self.waiting.iter().any(is_earlier))
+    }
 }
 
 /// An end of a connection, with the data that arrives there.
@@ -252,6 +266,15 @@ impl Net {
         state.send_again(waiting);
     }
 
+    /// Lets one direction of a link drop large segments, or repairs it.
+    pub fn set_narrow(&self, from: HostId, to: HostId, is_narrow: bool) {
+        let mut state = self.state();
+        let link = state.link(from, to);
+        link.is_narrow = is_narrow;
+        let waiting = std::mem::take(&mut link.waiting);
+        state.send_again(waiting);
+    }
+
     /// Sets or removes the block of the connections from `client` to `server`.
     pub fn set_block(&self, client: HostId, server: HostId, block: Option<Block>) {
         let mut state = self.state();
@@ -270,6 +293,7 @@ impl Net {
         for key in keys {
             let Some(link) = state.links.get_mut(&key) else { continue };
             link.cut = false;
+            link.is_narrow = false;
             link.quality = healthy;
             link.block = None;
             let waiting = std::mem::take(&mut link.waiting);
@@ -277,11 +301,12 @@ impl Net {
         }
     }
 
-    /// The hosts with a link that is cut, blocked, slow or lossy.
+    /// The hosts with a link that is cut, narrow, blocked, slow or lossy.
     pub fn disturbed(&self) -> BTreeSet<HostId> {
         let state = self.state();
-        let is_bad =
-            |link: &Link| link.cut || link.block.is_some() || link.quality != state.quality;
+        let is_bad = |link: &Link| {
+            link.cut || link.is_narrow || link.block.is_some() || link.quality != state.quality
+        };
         let bad = state.links.iter().filter(|(_, link)| is_bad(link));
         bad.flat_map(|((from, to), _)| [*from, *to]).collect()
     }
@@ -360,7 +385,8 @@ fn wake(waker: &mut Option<Waker>) {
 impl State {
     fn link(&mut self, from: HostId, to: HostId) -> &mut Link {
         let quality = self.quality;
-        let new = || Link { quality, cut: false, block: None, waiting: Vec::new() };
+        let new =
+            || Link { quality, cut: false, is_narrow: false, block: None, waiting: Vec::new() };
         self.links.entry((from, to)).or_insert_with(new)
     }
 
@@ -409,13 +435,13 @@ impl State {
         self.in_flight.insert((end.next_arrival, self.next), segment);
     }
 
-    /// Delivers a segment, or keeps it if the link is cut or blocked, or the machine is down.
+    /// Delivers a segment, or keeps it if it cannot pass the link, or the machine is down.
     fn arrive(&mut self, segment: Segment) {
         let Some((from, to)) = self.route(&segment) else { return };
         let (client, server) = if segment.side == 0 { (to, from) } else { (from, to) };
         let is_blocked = self.link(client, server).block.is_some_and(|block| block.drops(&segment));
         let link = self.link(from, to);
-        if link.cut || is_blocked {
+        if link.cut || is_blocked || link.is_too_narrow_for(&segment) {
             link.waiting.push(segment);
             return;
         }

@@ -70,7 +70,7 @@ impl Parts {
         let (proposer, packing) = Proposer::new(replica.raft.clone());
         spawn_critical("the proposer", packing);
         let reader = start_reader(replica.clone(), follower_reads, timers.clone());
-        let space = Space::new(&config.data_dir, config.upkeep.low_space_bytes);
+        let space = Space::new(&replica.data, config.upkeep.low_space_bytes);
         let writer =
             Writer::new(replica.clone(), reader.clone(), proposer, throttle.clone(), space.clone());
         let writer = Arc::new(writer);

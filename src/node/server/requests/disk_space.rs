@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use portwarden_raft::NodeId;
-use portwarden_storage::Reserve;
+use portwarden_storage::{DataDir, Reserve};
 use portwarden_table::{Command, Growth, Properties, State, Target};
 use portwarden_util::guard;
 use tokio::time::Instant;
@@ -67,8 +67,8 @@ struct Known {
 
 impl Space {
     /// With `low_bytes` 0, the node is never low and has no reserve file.
-    pub fn new(data_dir: &std::path::Path, low_bytes: u64) -> Space {
-        let reserve = Reserve::new(data_dir, low_bytes / RESERVE_DIVISOR);
+    pub fn new(data: &DataDir, low_bytes: u64) -> Space {
+        let reserve = data.reserve(low_bytes / RESERVE_DIVISOR);
         Space(Arc::new(Shared { low_bytes, reserve, known: Mutex::default() }))
     }
 
@@ -238,7 +238,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn new_leader_does_not_refuse_before_probing() {
         let dir = tempfile::tempdir().unwrap();
-        let (space, voters) = (Space::new(dir.path(), 50), [1, 2, 3]);
+        let data = DataDir::open(dir.path(), 1).unwrap();
+        let (space, voters) = (Space::new(&data, 50), [1, 2, 3]);
         let (enough, low) =
             (DiskSpace { free_bytes: 100, low: false }, DiskSpace { free_bytes: 7, low: true });
         // Either the leader's own disk is full, or that of the first member that responds.
