@@ -31,6 +31,7 @@ mod report;
 mod rig;
 mod run;
 mod scheduler;
+mod sick_nodes;
 mod upgrade;
 mod verdicts;
 

@@ -15,8 +15,9 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::rig::net::{Blocked, block, cut, lose};
+use crate::rig::net::{Blocked, block, cut, drop_large, lose};
 use crate::rig::{NODE_PORTS, NodeState, Rig};
+use crate::sick_nodes;
 
 /// Ends a fault.
 pub type End = Box<dyn FnOnce(&mut Rig) + Send>;
@@ -52,11 +53,16 @@ pub enum Length {
     /// The fault lasts [`LONG`] both before and after an operator tries to change the members
     /// ([`crate::changes`]). The cluster must serve all the time.
     AroundChanges,
+    /// The fault lasts until a release is acknowledged ([`crate::sick_nodes`]). The plan reserves
+    /// [`LONG`] for it.
+    UntilRelease,
 }
 
 /// This is three times the longest lease of a client, and longer than the outage that the rule
 /// `MajorityServes` allows.
 pub const LONG: Duration = Duration::from_secs(15);
+/// The longest sync of a slow disk.
+pub const SYNC_MAX_MS: u64 = 2_000;
 
 const fn kind(name: &'static str, needs: Needs, length: Length, begin: Begin) -> Kind {
     Kind { name, needs, length, begin }
@@ -77,8 +83,10 @@ pub const KINDS: &[Kind] = &[
     kind("one-way", Needs::Root, Length::Brief, one_way),
     kind("bridge", Needs::Root, Length::Brief, bridge),
     kind("lossy", Needs::Root, Length::Brief, lossy),
+    kind("narrow-links", Needs::Root, Length::Brief, narrow_links),
     kind("slow-link", Needs::Nothing, Length::Brief, slow_link),
     kind("slow-disk", Needs::Root, Length::Brief, slow_disk),
+    kind("low-disk", Needs::Root, Length::Brief, low_disk),
     kind("full-disk", Needs::Root, Length::Brief, full_disk),
     kind("forget", Needs::Root, Length::Brief, forget),
     kind("torn", Needs::Root, Length::Brief, torn),
@@ -102,6 +110,7 @@ pub const KINDS: &[Kind] = &[
         firewall(rig, Blocked::Responses)
     }),
     kind("hung-disk", Needs::Root, Length::Long, hung_disk),
+    kind("sick-nodes", Needs::Root, Length::UntilRelease, sick_nodes::begin),
     kind("changes-hung-disk", Needs::Root, Length::AroundChanges, hung_disk),
     kind("changes-kill", Needs::Nothing, Length::AroundChanges, kill_one),
     kind("changes-pause", Needs::Nothing, Length::AroundChanges, pause_leader),
@@ -291,7 +300,7 @@ fn lie(rig: &mut Rig, _: &mut StdRng, _: &Clients) -> Option<(String, End)> {
 // Faults of the network.
 
 /// Adds firewall rules, and returns a closure that removes them.
-fn add_rules(rig: &mut Rig, rules: Vec<String>) -> End {
+pub fn add_rules(rig: &mut Rig, rules: Vec<String>) -> End {
     static FAULTS: AtomicU64 = AtomicU64::new(0);
     let fault = FAULTS.fetch_add(1, Ordering::Relaxed);
     rig.net.add_rules(fault, rules);
@@ -377,6 +386,22 @@ fn lossy(rig: &mut Rig, rng: &mut StdRng, clients: &Clients) -> Option<(String, 
     Some((format!("{percent} % of all packets are lost"), add_rules(rig, rules)))
 }
 
+/// Drops the large packets between one node and the others, and in half of the cases between that
+/// node and the clients too.
+fn narrow_links(rig: &mut Rig, rng: &mut StdRng, clients: &Clients) -> Option<(String, End)> {
+    let at = rng.random_range(0..rig.nodes.len());
+    let mut others = rig.addresses();
+    let address = others.remove(at);
+    if rng.random() {
+        others.extend(clients);
+    }
+
+    let both_ways = |other: &Ipv4Addr| [drop_large(address, *other), drop_large(*other, address)];
+    let rules = others.iter().flat_map(both_ways).collect();
+    let what = format!("between {} and {} hosts", ids(rig, &[at]), others.len());
+    Some((what, add_rules(rig, rules)))
+}
+
 /// Delays all traffic from peers to some nodes by 5 to 700 ms in both directions.
 fn slow_link(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)> {
     let count = rng.random_range(1..=rig.nodes.len());
@@ -426,13 +451,31 @@ fn firewall(rig: &mut Rig, blocked: Blocked) -> Option<(String, End)> {
 
 // Faults of disks and clocks.
 
-/// Makes each sync of one disk take 20 to 400 ms.
+/// Chooses one or more of the nodes with a lossy disk. Returns `None` if there is no such node.
+fn some_lossy_nodes(rig: &Rig, rng: &mut StdRng) -> Option<Vec<usize>> {
+    let count = rng.random_range(1..=rig.nodes.len());
+    let lossy = (0..rig.nodes.len()).filter(|at| rig.nodes[*at].disk.is_lossy());
+    Some(lossy.choose_multiple(rng, count)).filter(|nodes| !nodes.is_empty())
+}
+
+/// Makes each sync of some disks take 20 ms to 2 s.
 fn slow_disk(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)> {
-    let slow = (0..rig.nodes.len()).filter(|at| rig.nodes[*at].disk.is_lossy()).choose(rng)?;
-    let by = Duration::from_millis(rng.random_range(20..400));
-    rig.nodes[slow].disk.slow(by);
-    let what = format!("each sync of node {} takes {by:?}", rig.nodes[slow].server.id);
-    Some((what, Box::new(move |rig| rig.nodes[slow].disk.slow(Duration::ZERO))))
+    let slow = some_lossy_nodes(rig, rng)?;
+    let by = Duration::from_millis(rng.random_range(20..=SYNC_MAX_MS));
+    slow.iter().for_each(|at| rig.nodes[*at].disk.slow(by));
+    let what = format!("each sync of {} takes {by:?}", ids(rig, &slow));
+    let end =
+        move |rig: &mut Rig| slow.iter().for_each(|at| rig.nodes[*at].disk.slow(Duration::ZERO));
+    Some((what, Box::new(end)))
+}
+
+/// Lets some disks report that they are low on space.
+fn low_disk(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)> {
+    let low = some_lossy_nodes(rig, rng)?;
+    low.iter().for_each(|at| rig.nodes[*at].disk.set_low(true));
+    let what = ids(rig, &low);
+    let end = move |rig: &mut Rig| low.iter().for_each(|at| rig.nodes[*at].disk.set_low(false));
+    Some((what, Box::new(end)))
 }
 
 /// Blocks the next sync of one disk, and with it all further file operations.

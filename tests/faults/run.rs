@@ -32,7 +32,7 @@ use crate::rig::disk::Disk;
 use crate::rig::{NodeState, Options, Rig};
 use crate::upgrade::{self, ContendedWorker, Step};
 use crate::verdicts::successes_needed;
-use crate::{leaders, mistakes, recovery};
+use crate::{leaders, mistakes, recovery, sick_nodes};
 
 /// How long the cluster may take to serve again after the last fault. Elections and the replay of
 /// the log take a few seconds; the rest is reserve for busy machines.
@@ -192,12 +192,14 @@ impl Run {
         let mut rng = StdRng::seed_from_u64(plan.seed ^ 0xd15c);
         let lossy = has("forget") || has("torn") || has("slow-disk");
         let small = has("full-disk");
+        let prefers_lossy =
+            ["slow-disk", "low-disk", "sick-nodes", "hung-disk", "changes-hung-disk"];
         let kinds: Vec<u32> = (0..plan.nodes).map(|_| rng.random_range(0..3)).collect();
         let disk = |id: u64, at: &Path| match kinds[id as usize - 1] {
             _ if has("lie") => Disk::lossy_fs(at),
             0 | 1 if lossy => Disk::lossy_fs(at),
             1 | 2 if small => Ok(Disk::small(at)),
-            _ if has("hung-disk") || has("changes-hung-disk") => Disk::lossy_fs(at),
+            _ if prefers_lossy.into_iter().any(has) => Disk::lossy_fs(at),
             _ => Disk::plain(at),
         };
         let flags = flags(&plan, &mut rng);
@@ -481,6 +483,10 @@ impl Run {
         clients: &Clients,
     ) -> Result<(), String> {
         self.heal().await?;
+        if planned.kind.length == Length::UntilRelease {
+            return self.inject_until_release(planned, clients).await;
+        }
+
         let Some(end) = planned.begin(&mut self.rig, clients) else { return Ok(()) };
         let from = self.recorder.elapsed();
         let endpoints = self.rig.endpoints().into_iter();
@@ -510,6 +516,30 @@ impl Run {
         if length == Length::AroundChanges {
             self.heal().await?;
         }
+        Ok(())
+    }
+
+    /// Injects a fault, and ends it once a release is acknowledged or overdue.
+    async fn inject_until_release(
+        &mut self,
+        planned: &Planned,
+        clients: &Clients,
+    ) -> Result<(), String> {
+        let release = sick_nodes::allocate(&mut self.operator, self.faults_begun).await?;
+        let Some(end) = planned.begin(&mut self.rig, clients) else { return Ok(()) };
+
+        let timeout = sick_nodes::release_timeout(&self.rig);
+        let (name, within_ms) = (release.name.clone(), timeout.as_millis() as u64);
+        self.recorder.put(|at| Record::MustRelease { at, name, within_ms });
+
+        // A request that is lost on its way to the leader leaves time for another one.
+        let callers = self.rig.endpoints().into_iter().map(|to| {
+            admin_caller(self.recorder.clone(), &self.admin, &[to], 0).with_timeout(timeout / 2)
+        });
+        // The checker reports a release that is overdue.
+        let _ = tokio::time::timeout(timeout, sick_nodes::release(callers, &release)).await;
+
+        end(&mut self.rig);
         Ok(())
     }
 

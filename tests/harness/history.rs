@@ -146,6 +146,13 @@ pub enum Record {
         from: Nanos,
         at: Nanos,
     },
+    /// A majority of the voters can sync and reach each other, so a release of this allocation must
+    /// be acknowledged in time.
+    MustRelease {
+        at: Nanos,
+        name: String,
+        within_ms: u64,
+    },
     /// The leader in the status of a node. `None` if the node names none, or does not respond.
     Follows {
         at: Nanos,

@@ -79,6 +79,8 @@ struct Tree {
     lies: bool,
     /// The duration of each sync (see [`Disk::slow`]).
     slow: Duration,
+    /// The free space that the file system reports (see [`Disk::set_free_bytes`]).
+    free_bytes: Option<u64>,
 }
 
 /// A file or a directory: its current state, and the state of its last sync.
@@ -156,6 +158,7 @@ impl Disk {
             syncs: 0,
             lies: false,
             slow: Duration::ZERO,
+            free_bytes: None,
         };
         let tree = Arc::new(Mutex::new(tree));
         let mut config = Config::default();
@@ -180,10 +183,19 @@ impl Disk {
         self.tree().lies = true;
     }
 
-    /// From now on each sync takes this long, and blocks all other file operations meanwhile.
-    #[allow(dead_code)] // `tests/faults` uses it
+    /// From now on each sync takes this long. Operations on other files continue meanwhile.
     pub fn slow(&self, by: Duration) {
         self.tree().slow = by;
+    }
+
+    /// The duration of each sync.
+    pub fn sync_delay(&self) -> Duration {
+        self.tree().slow
+    }
+
+    /// Sets the free space that the file system reports. `None` is plenty. Writes never fail.
+    pub fn set_free_bytes(&self, bytes: Option<u64>) {
+        self.tree().free_bytes = bytes;
     }
 
     /// From now on no sync ends before [`Disk::resume`], and all other file operations wait for it.
@@ -289,7 +301,6 @@ impl Tree {
 
     fn sync(&mut self, id: INodeNo) -> FsResult<()> {
         self.syncs += 1;
-        std::thread::sleep(self.slow);
         if self.lies {
             return Ok(());
         }
@@ -328,6 +339,22 @@ impl Tree {
 struct LossyFs(Arc<Mutex<Tree>>, Arc<SyncGate>);
 
 impl LossyFs {
+    /// One thread serves all requests. So a slow sync waits on a thread of its own, or else the
+    /// delays of concurrent syncs would add up.
+    fn sync(&self, id: INodeNo, reply: ReplyEmpty) {
+        self.1.wait();
+        let delay = self.tree().slow;
+        if delay.is_zero() {
+            return reply_empty(self.tree().sync(id), reply);
+        }
+
+        let same = LossyFs(self.0.clone(), self.1.clone());
+        std::thread::spawn(move || {
+            std::thread::sleep(delay);
+            reply_empty(same.tree().sync(id), reply);
+        });
+    }
+
     fn tree(&self) -> MutexGuard<'_, Tree> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -518,8 +545,7 @@ impl Filesystem for LossyFs {
     }
 
     fn fsync(&self, _: &Request, id: INodeNo, _: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        self.1.wait();
-        reply_empty(self.tree().sync(id), reply);
+        self.sync(id, reply);
     }
 
     fn fsyncdir(
@@ -530,8 +556,7 @@ impl Filesystem for LossyFs {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        self.1.wait();
-        reply_empty(self.tree().sync(id), reply);
+        self.sync(id, reply);
     }
 
     fn readdir(
@@ -559,7 +584,17 @@ impl Filesystem for LossyFs {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let free = 1 << 20;
-        reply.statfs(free, free, free, 1 << 20, 1 << 20, PAGE_BYTES as u32, 255, PAGE_BYTES as u32);
+        let blocks = 1 << 20;
+        let free = self.tree().free_bytes.map_or(blocks, |bytes| bytes / PAGE_BYTES as u64);
+        reply.statfs(
+            blocks,
+            free,
+            free,
+            1 << 20,
+            1 << 20,
+            PAGE_BYTES as u32,
+            255,
+            PAGE_BYTES as u32,
+        );
     }
 }

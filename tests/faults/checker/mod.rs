@@ -314,6 +314,26 @@ fn rejects_healthy_majority_that_acknowledges_no_write() {
 }
 
 #[test]
+fn rejects_release_that_is_missing_or_late() {
+    let released_after = |delay_ms: Option<u64>| {
+        let mut s = Script::new();
+        s.worker("w", 40_009);
+        let (a, b) = (s.grant("a"), s.grant("b"));
+        s.records.push(Record::MustRelease { at: s.now, name: "a".into(), within_ms: 5_000 });
+        s.call(release(&b)).expect("a release");
+        if let Some(delay_ms) = delay_ms {
+            s.now += delay_ms * MS;
+            s.call(release(&a)).expect("a release");
+        }
+        s
+    };
+
+    released_after(Some(4_000)).assert_valid();
+    released_after(Some(6_000)).assert_breaks(Rule::MajorityServes);
+    released_after(None).assert_breaks(Rule::MajorityServes);
+}
+
+#[test]
 fn rejects_port_held_twice() {
     let mut s = Script::without_start();
     s.record_call(allocate("a"), fake_response("a", "u", 5, 40_000));

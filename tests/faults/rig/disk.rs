@@ -17,6 +17,8 @@ pub enum Disk {
 
 /// The size of a small disk. It is enough for the log, two snapshots and the reserve.
 const SMALL: &str = "96m";
+/// The free space of a low disk. It is below the nodes' `--low-space`, and above their reserve.
+const LOW_BYTES: u64 = 8 << 20;
 
 impl Disk {
     pub fn plain(at: &Path) -> Result<Disk, String> {
@@ -60,6 +62,21 @@ impl Disk {
         }
     }
 
+    /// The delay of each sync.
+    pub fn sync_delay(&self) -> Duration {
+        match self {
+            Disk::Lossy(_, disk) => disk.sync_delay(),
+            Disk::Plain(_) | Disk::Small(_) => Duration::ZERO,
+        }
+    }
+
+    /// Lets the disk report that it is low on space, or that it has plenty.
+    pub fn set_low(&self, is_low: bool) {
+        if let Disk::Lossy(_, disk) = self {
+            disk.set_free_bytes(is_low.then_some(LOW_BYTES));
+        }
+    }
+
     /// Blocks all syncs until [`Disk::resume`].
     pub fn hang(&self) {
         if let Disk::Lossy(_, disk) = self {
@@ -80,7 +97,7 @@ impl Disk {
         }
     }
 
-    /// True if the disk can lose writes and delay syncs.
+    /// True if the disk can lose writes, delay syncs, and report that it is low.
     pub fn is_lossy(&self) -> bool {
         matches!(self, Disk::Lossy(..))
     }

@@ -61,6 +61,11 @@ pub fn lose(from: Ipv4Addr, to: Ipv4Addr, percent: u32) -> String {
     format!("ip saddr {from} ip daddr {to} numgen random mod 100 < {percent} drop")
 }
 
+/// A rule that drops the large packets from one host to another, as a link with a wrong MTU does.
+pub fn drop_large(from: Ipv4Addr, to: Ipv4Addr) -> String {
+    format!("ip saddr {from} ip daddr {to} meta length > 1400 drop")
+}
+
 /// The packets that a firewall on a host drops. It tells them apart by the side that has opened
 /// their connection.
 #[derive(Clone, Copy)]

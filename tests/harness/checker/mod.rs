@@ -102,7 +102,8 @@ impl Rule {
         (
             Rule::MajorityServes,
             "Majority serves",
-            "a healthy majority acknowledges writes while the leader is paused or cut off",
+            "a healthy majority acknowledges writes while the leader is paused or cut off, and a \
+             release while nodes are sick",
         ),
         (
             Rule::RestartIsSafe,
@@ -126,9 +127,9 @@ impl Rule {
             }
             Rule::NoLostEvent => !history.streams.is_empty(),
             Rule::NodesAgree => records.any(|record| matches!(record, Record::Copy { .. })),
-            Rule::MajorityServes => {
-                records.any(|record| matches!(record, Record::MustServe { .. }))
-            }
+            Rule::MajorityServes => records.any(|record| {
+                matches!(record, Record::MustServe { .. } | Record::MustRelease { .. })
+            }),
             Rule::NoEarlyReclaim => records.any(|record| matches!(record, Record::Listens { .. })),
             Rule::NoEarlyExpiry => expiry::applies_to(history),
             Rule::NoLateExpiry => lateness::applies_to(history),

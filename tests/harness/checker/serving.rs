@@ -3,8 +3,12 @@
 //! A `MustServe` record marks a time span in which a majority of the voters runs, and can reach
 //! each other and the clients. Within that span, the cluster must acknowledge a write at least
 //! every 10 s.
+//!
+//! A majority with slow or low disks needs longer, and may refuse other writes than releases. For
+//! such faults, a `MustRelease` record names one allocation and its deadline.
 
 use itertools::Itertools as _;
+use portwarden_grpc::replay::Request;
 
 use super::inspect;
 use crate::history::{End, History, Nanos, Record};
@@ -12,11 +16,29 @@ use crate::history::{End, History, Nanos, Record};
 const OUTAGE_MAX_MS: u64 = 10_000;
 
 pub fn check(history: &History) -> Vec<String> {
-    let spans = history.records.iter().filter_map(|record| match record {
-        Record::MustServe { from, at } => Some((*from, *at)),
-        _ => None,
-    });
-    spans.flat_map(|(from, until)| outages(history, from, until)).collect()
+    let mut broken = Vec::new();
+    for record in &history.records {
+        match record {
+            Record::MustServe { from, at } => broken.extend(outages(history, *from, *at)),
+            Record::MustRelease { at, name, within_ms }
+                if !is_released(history, name, at + within_ms * 1_000_000) =>
+            {
+                broken.push(format!(
+                    "a majority acknowledged no release of {name} within {within_ms} ms, beginning \
+                     at {at} ns"
+                ));
+            }
+            _ => {}
+        }
+    }
+    broken
+}
+
+fn is_released(history: &History, name: &str, deadline: Nanos) -> bool {
+    history.ops.iter().any(|op| {
+        let is_release = matches!(&op.request, Request::Release(release) if release.name == name);
+        is_release && matches!(op.end, End::Ok(_)) && op.returned <= deadline
+    })
 }
 
 fn outages(history: &History, from: Nanos, until: Nanos) -> Vec<String> {
