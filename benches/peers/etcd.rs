@@ -209,6 +209,10 @@ impl Etcd {
         anyhow::bail!("etcd has no leader after 30 s: see the logs in {}", self.dir.display())
     }
 
+    pub fn pid(&self, at: usize) -> u32 {
+        self.nodes[at].pid()
+    }
+
     pub fn kill(&mut self, at: usize) {
         self.nodes[at].kill();
     }

@@ -6,7 +6,7 @@
 //!
 //! 1. The rates and latencies of [`WORKLOADS`]. In each round, each workload runs for a few
 //!    seconds.
-//! 2. The loss of a leader ([`failover`]).
+//! 2. The loss of a leader ([`failover`]), also beside slow disks ([`slow_disks`]).
 //! 3. The latency with a delay between the nodes ([`network`]).
 //! 4. The start of a job, the hand-over between jobs, and an array ([`jobs`]).
 //! 5. A cluster with many agents ([`agents`]), and one with a long queue ([`queue`]).
@@ -24,6 +24,7 @@ mod postgres;
 mod processes;
 mod queue;
 mod report;
+mod slow_disks;
 mod versions;
 
 use std::fmt;
@@ -118,7 +119,7 @@ impl Args {
 }
 
 /// The parts of a run besides the workloads.
-const PARTS: [&str; 5] = ["failover", "network", "jobs", "agents", "queue"];
+const PARTS: [&str; 6] = ["failover", "slow-disks", "network", "jobs", "agents", "queue"];
 
 /// The size of a run.
 struct Effort {
@@ -129,6 +130,8 @@ struct Effort {
     clients_max: u32,
     workers: u32,
     failovers: u32,
+    /// The durations of a sync, for the failovers beside slow disks.
+    slow_syncs_ms: &'static [u32],
     /// The calls of each caller in a round with a delay between the nodes.
     network_calls: usize,
     /// The jobs that each system starts in a round, one at a time.
@@ -147,6 +150,7 @@ const FULL: Effort = Effort {
     clients_max: u32::MAX,
     workers: 1000,
     failovers: 15,
+    slow_syncs_ms: &[500, 1000, 2000],
     network_calls: 30,
     starts: 20,
     jobs: 40,
@@ -170,6 +174,7 @@ const CHECK: Effort = Effort {
     clients_max: 8,
     workers: 10,
     failovers: 2,
+    slow_syncs_ms: &[20],
     network_calls: 2,
     starts: 1,
     jobs: 5,
@@ -392,6 +397,9 @@ async fn measure_parts(args: &Args, dir: &Path, results: &mut Results) -> anyhow
     if args.wants("failover") || !args.workloads().is_empty() {
         compare_servers(args, dir, results).await?;
     }
+    if args.wants("slow-disks") {
+        results.slow_disks = slow_disks::measure(&args.binary, dir, &effort).await?;
+    }
     if args.wants("network") {
         results.network = network::measure(&args.binary, dir, &effort).await?;
     }
@@ -490,6 +498,8 @@ fn valid(results: &Results) -> anyhow::Result<()> {
     let failed =
         results.rows.iter().map(|row| row.errors).sum::<u64>() + results.leader_move.failed;
     ensure!(failed == 0, "{failed} calls failed");
+    let mut failovers = results.slow_disks.iter().flat_map(|row| &row.portwarden_ms);
+    ensure!(failovers.all(Option::is_some), "a failover of portwarden on slow disks has not ended");
     if let Some(agents::Agents { failed, lost, .. }) = &results.agents {
         ensure!(
             failed + lost == 0,

@@ -117,9 +117,12 @@ impl Ours {
         Ok(answer)
     }
 
+    pub fn pid(&self, at: usize) -> u32 {
+        self.nodes()[at].process().pid()
+    }
+
     fn stat(&self, at: usize) -> anyhow::Result<procfs::process::Stat> {
-        let pid = self.nodes()[at].process().pid();
-        Ok(procfs::process::Process::new(pid as i32)?.stat()?)
+        Ok(procfs::process::Process::new(self.pid(at) as i32)?.stat()?)
     }
 
     /// The processor time that a node has used so far.

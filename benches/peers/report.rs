@@ -18,6 +18,7 @@ use super::failover::LeaderMove;
 use super::jobs::Jobs;
 use super::network::Latency;
 use super::queue::Queue;
+use super::slow_disks::{SERVED_WITHIN, Slow, SlowFailover};
 
 /// The name of a ratio, and the two series that it divides. A series has one value for each round.
 /// The name of a workload alone stands for its rate.
@@ -154,6 +155,7 @@ pub struct Results {
     pub failover_ms: Failovers,
     pub stopped_ms: Failovers,
     pub leader_move: LeaderMove,
+    pub slow_disks: Vec<SlowFailover>,
     pub network: Vec<Latency>,
     pub jobs: Vec<Jobs>,
     pub agents: Option<Agents>,
@@ -304,6 +306,7 @@ impl Results {
                 DETAILS.iter().filter_map(|ratio| row(ratio.0, ratio)),
             ),
             self.failovers_text(),
+            slow_disks_text(&self.slow_disks),
             network_text(&self.network),
             self.agents.as_ref().and_then(agents_text),
             self.queue.as_ref().and_then(queue_text),
@@ -412,6 +415,25 @@ fn table(head: &str, rows: impl IntoIterator<Item = String>) -> Option<String> {
     let rows = rows.into_iter().map(|row| format!("\n| {row} |")).join("");
     let rule = "|---".repeat(head.split(" | ").count());
     (!rows.is_empty()).then(|| format!("| {head} |\n{rule}|{rows}"))
+}
+
+fn slow_disks_text(rows: &[SlowFailover]) -> Option<String> {
+    let seconds = |rounds: &[Option<f64>]| {
+        let mut rounds = rounds.iter().map(|round| match round {
+            Some(ms) => format!("{:.1}", ms / 1000.0),
+            None => format!("over {}", SERVED_WITHIN.as_secs()),
+        });
+        rounds.join(", ")
+    };
+    let rows = rows.iter().map(|SlowFailover { sync_ms, slow, portwarden_ms, etcd_ms }| {
+        let slow = match slow {
+            Slow::OneFollower => "one follower",
+            Slow::AllNodes => "all nodes",
+        };
+        format!("{slow} | {sync_ms} ms | {} | {}", seconds(portwarden_ms), seconds(etcd_ms))
+    });
+    let table = table("slow disks | sync | portwarden, s | etcd, s", rows)?;
+    Some(format!("From a killed leader to the next write, in each round:\n\n{table}"))
 }
 
 fn network_text(rows: &[Latency]) -> Option<String> {
