@@ -3,7 +3,8 @@
     with Client() as pw:
         pw.run(Claim("web-0", ports=[Ports("http")]), ["./server", "--port", "{port}"])
 
-`Client` is for threads, and `AsyncClient` for asyncio. They have the same methods.
+`Client` is for threads, and `AsyncClient` for asyncio. They have the same methods. A scheduler
+needs only `ensure` with a handover, `allocations` and `stop`: see docs/guides/schedulers.md.
 """
 
 from ._client import AsyncClient, Client, Held
