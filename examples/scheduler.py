@@ -1,25 +1,22 @@
 """One replica of a scheduler for model servers: `python3 scheduler.py service.json`.
 
 Start as many replicas as you like. They elect no leader, and `portwarden run` supervises the
-servers. docs/tutorials/scheduler.md builds this program step by step.
+servers. docs/tutorials/scheduler.md explains what it adds to short_scheduler.py.
 """
 
 import json
-import math
 import shlex
 import subprocess
 import sys
 import time
 from collections import defaultdict
 from collections.abc import Hashable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from threading import Thread
 
-from portwarden_client import Allocation, Claim, Client, Ensured, Gpus, WaitingRequest
-from portwarden_client.errors import NameTaken, NoCapacity, PortwardenError
+from portwarden_client import Allocation, Claim, Client, Gpus, PortwardenError, WaitingRequest
 
 
 @dataclass
@@ -41,6 +38,7 @@ class Service:
         if not user:
             raise ValueError(f"any user can take the name {self.name}; write USER/{self.name}")
         self.slots = [f"{self.name}-{number}" for number in range(self.count)]
+        self.labels = {"app": self.app, "version": str(self.version)}
 
     def wants(self, held: "Allocation | WaitingRequest") -> bool:
         return held.slot in self.slots and int(held.labels["version"]) >= self.version
@@ -53,49 +51,37 @@ def launch(service: Service, held: Allocation) -> None:
     run += ["--unhealthy-after", service.unhealthy_after, "--", *shlex.split(service.command)]
     detached = f"setsid --fork {shlex.join(run)} </dev/null >>{Path(held.slot).name}.log 2>&1"
 
-    shell = ["sh", "-c"] if held.address == "127.0.0.1" else ["ssh", "-n", "--", held.address]
-    subprocess.run([*shell, detached], check=True, timeout=20)
-    print(f"started {held.name} on {held.worker}", flush=True)
+    ssh = ["ssh", "-n", "-o", "ConnectTimeout=5", "--", held.address]
+    shell = ["sh", "-c"] if held.address == "127.0.0.1" else ssh
+    subprocess.Popen([*shell, detached])
+    print(f"starting {held.name} on {held.worker}", flush=True)
 
 
-def fill(pw: Client, service: Service, slot: str, memory: "Memory") -> None:
-    claim = Claim(
+def claim_for(service: Service, slot: str) -> Claim:
+    return Claim(
         slot=slot,
         handover=True,
         confirm_within=service.start_timeout,
         ports=["http"],
         gpus=Gpus(1, memory=service.gpu_memory),
         spread=True,
-        labels={"app": service.app, "version": str(service.version)},
+        labels=service.labels,
     )
-    try:
-        held, created = place(pw, service, claim, memory)
-    except NoCapacity:
-        if slot not in memory.waiters or not memory.waiters[slot].is_alive():
-            memory.waiters[slot] = Thread(target=queue_up, args=(pw, service, claim), daemon=True)
-            memory.waiters[slot].start()
+
+
+def fill(pw: Client, service: Service, slot: str, avoided: list[str], lease: int) -> None:
+    """Gets a grant on a worker that is not avoided, or leaves a request for one in the queue."""
+    claim = replace(claim_for(service, slot), exclude={worker: [] for worker in avoided})
+    pw.ensure(claim, wait_lease=lease, priority=service.priority)
+
+
+def retry_anywhere(pw: Client, service: Service, slots: set[str]) -> None:
+    """Also tries the avoided workers, unless a preempted job is about to free a better GPU."""
+    if any(held.stop and held.stop.cause == "PREEMPTED" for held in pw.allocations()):
         return
-
-    if held.labels == claim.labels:
-        memory.starts[held.name] = held
-    if created:
-        launch(service, held)
-
-
-def place(pw: Client, service: Service, claim: Claim, memory: "Memory") -> Ensured:
-    """Prefers the workers on which no start has failed recently."""
-    if avoided := {worker: [] for worker in memory.workers_to_avoid()}:
-        with suppress(NoCapacity):
-            return pw.ensure(replace(claim, exclude=avoided), priority=service.priority)
-        if time.monotonic() < memory.retry_at.get(claim.slot, 0):
-            raise Wait("waiting after a failed start")
-    return pw.ensure(claim, priority=service.priority)
-
-
-def queue_up(pw: Client, service: Service, claim: Claim) -> None:
-    """Gives up if another replica has asked first, because the claim can become outdated."""
-    with reporting_errors(claim.slot), suppress(NameTaken):
-        launch(service, pw.allocate(claim, wait=math.inf, priority=service.priority))
+    for slot in slots:
+        with reporting_errors(slot):
+            pw.ensure(claim_for(service, slot), priority=service.priority)
 
 
 def answers(held: Allocation) -> bool:
@@ -122,8 +108,6 @@ class Memory:
         self.is_calm = False  # no server has become ready or left for a while
         self.starts: dict[str, Allocation] = {}  # new servers, until they have stayed healthy
         self.failures: dict[str, set[float]] = defaultdict(set)  # times of failed starts by worker
-        self.retry_at: dict[str, float] = {}  # when each slot may use an avoided worker
-        self.waiters: dict[str, Thread] = {}  # the threads that wait in the queue, by slot
 
     def observe(self, service: Service, servers: list[Allocation]) -> None:
         now = time.monotonic()
@@ -141,7 +125,6 @@ class Memory:
             elif all(server.name != name for server in servers):
                 print(f"{name} has failed to start on {held.worker}", flush=True)
                 self.failures[self.starts.pop(name).worker].add(now)
-                self.retry_at[held.slot] = now + 15  # the slot keeps its GPU for 30 s
         for times in self.failures.values():
             times -= {at for at in times if now - at > 600}
 
@@ -214,8 +197,16 @@ def to_retire(service: Service, servers: list[Allocation], memory: Memory) -> li
     return unwanted[:1]
 
 
-ERRORS = (Wait, PortwardenError, OSError, ValueError, TypeError, subprocess.SubprocessError)
-quiet_until: dict[str, float] = {}
+ERRORS = (Wait, PortwardenError, OSError, ValueError, TypeError)
+due_at: dict[str, float] = {}
+
+
+def is_due(action: str, seconds: float) -> bool:
+    """Returns true at most once in this many seconds."""
+    if time.monotonic() < due_at.get(action, 0):
+        return False
+    due_at[action] = time.monotonic() + seconds
+    return True
 
 
 @contextmanager
@@ -223,12 +214,11 @@ def reporting_errors(subject: str) -> Iterator[None]:
     try:
         yield
     except ERRORS as error:
-        if time.monotonic() >= quiet_until.get(subject, 0):
-            quiet_until[subject] = time.monotonic() + 10
+        if is_due(f"report {subject}", 10):
             print(f"{subject}: {error}", flush=True)
 
 
-def reconcile(pw: Client, service: Service, memory: Memory) -> None:
+def reconcile(pw: Client, service: Service, memory: Memory, lease: int) -> None:
     filters = {"name_prefix": f"{service.name}-", "selector": f"app={service.app}"}
     requests, found = pw.queue(**filters), pw.allocations(**filters)
     ours = [held for held in found if held.labels.get("version", "").isdecimal()]
@@ -243,6 +233,11 @@ def reconcile(pw: Client, service: Service, memory: Memory) -> None:
             pw.stop(held, reason)
             print(f"stopping {held.name}: {reason}", flush=True)
 
+    for held in servers:
+        is_startable = held.uncollected and held.labels == service.labels and service.wants(held)
+        if is_startable and held.granted_by == pw.caller() and is_due(f"launch {held.slot}", 5):
+            launch(service, held)
+
     for request in requests:
         with reporting_errors(request.slot):
             is_foreign = not request.labels.get("version", "").isdecimal()
@@ -250,19 +245,23 @@ def reconcile(pw: Client, service: Service, memory: Memory) -> None:
                 raise Wait(f"number {request.position} in the queue: {request.reason}")
             pw.stop(request, "surplus or outdated")
 
-    filled = {held.slot for held in found if held.fills_slot}
-    for slot in set(service.slots) - filled - {request.slot for request in requests}:
+    empty = set(service.slots) - {held.slot for held in found if held.fills_slot}
+    for slot in empty - {request.slot for request in requests}:
         with reporting_errors(slot):
-            fill(pw, service, slot, memory)
+            fill(pw, service, slot, memory.workers_to_avoid(), lease)
+    if is_due("retry", 15) and empty:  # a slot keeps its GPU for 30 s
+        retry_anywhere(pw, service, empty)
 
 
 def main(file: Path) -> None:
     pw = Client()
     memories: dict[int, Memory] = defaultdict(Memory)
     while True:
-        with reporting_errors(file.name):
-            service = Service(**json.loads(file.read_text()))
-            reconcile(pw, service, memories[service.version])
+        with reporting_errors("lease"), pw.lease() as lease:
+            while not lease.lost.wait(timeout=1):
+                with reporting_errors(file.name):
+                    service = Service(**json.loads(file.read_text()))
+                    reconcile(pw, service, memories[service.version], lease.id)
         time.sleep(1)
 
 

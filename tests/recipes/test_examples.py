@@ -16,7 +16,7 @@ from fleet import LLAMA_DIR, PYTHON, WORKERS, cut_power, servers
 from machine import HOMES, Machine, wait_for
 from nodes import BINARY
 from pages import ROOT, blocks
-from portwarden_client import Allocation, Client
+from portwarden_client import Allocation, Claim, Client
 from proxy import TEMPLATE, needs_nginx, start_nginx
 
 SERVICE_FILE = (ROOT / "examples/service.json").read_text()
@@ -25,7 +25,8 @@ SERVICE_FILE = (ROOT / "examples/service.json").read_text()
 @needs_nginx
 def test_tutorial(machine: Machine) -> None:
     page = (ROOT / "docs/tutorials/scheduler.md").read_text()
-    assert "\n\n".join(blocks(page, "python")) in (ROOT / "examples/scheduler.py").read_text()
+    for code in blocks(page, "python"):
+        assert code in (ROOT / "examples/scheduler.py").read_text()
     assert blocks(page, "json") == [SERVICE_FILE]
 
     shutil.copytree(ROOT / "examples", HOMES / "root", dirs_exist_ok=True)
@@ -41,23 +42,51 @@ def test_tutorial(machine: Machine) -> None:
         machine.replay(with_llama)
 
 
-def test_service_keeps_its_gpus_while_jobs_wait(machine: Machine, tmp_path: Path) -> None:
-    fleet.create_network(machine, WORKERS)
-    cluster = machine.enter_context(fleet.new_cluster(machine, tmp_path, ["--insecure"]))
-    pw = machine.enter_context(Client(cluster.endpoints, timeout=60))
-    for worker in WORKERS:
-        fleet.boot(machine, worker)
-        fleet.start_agent(machine, cluster, worker, "24GiB")
-        config = Path(f"/etc/netns/{worker}/portwarden/client.toml")
-        config.write_text(f"endpoints = {json.dumps(cluster.endpoints)}\n")
-    wait_for(lambda: len(pw.workers()) == 2, "both agents register")
-    shutil.copy(ROOT / "examples/server.py", HOMES / "alice")
-    endpoints = f"env PORTWARDEN_ENDPOINTS={','.join(cluster.endpoints)}"
+class TwoWorkers:
+    """A cluster whose two workers fit one server each, and the file of the Python scheduler."""
 
-    def configure(**settings: object) -> None:
+    def __init__(self, machine: Machine, directory: Path) -> None:
+        self.machine = machine
+        self.file = directory / "service.json"
+        fleet.create_network(machine, WORKERS)
+        self.cluster = machine.enter_context(fleet.new_cluster(machine, directory, ["--insecure"]))
+        self.pw = machine.enter_context(Client(self.cluster.endpoints, timeout=60))
+        for worker in WORKERS:
+            fleet.boot(machine, worker)
+            fleet.start_agent(machine, self.cluster, worker, "24GiB")
+            config = Path(f"/etc/netns/{worker}/portwarden/client.toml")
+            config.write_text(f"endpoints = {json.dumps(self.cluster.endpoints)}\n")
+        wait_for(lambda: len(self.pw.workers()) == 2, "both agents register")
+        shutil.copy(ROOT / "examples/server.py", HOMES / "alice")
+
+    def configure(self, **settings: object) -> None:
         quick = {"count": 2, "gpu_memory": "20GiB", "stop_delay": "1s", "stable_seconds": 1}
-        (tmp_path / "new").write_text(json.dumps(json.loads(SERVICE_FILE) | quick | settings))
-        (tmp_path / "new").rename(tmp_path / "service.json")
+        new = self.file.with_name("new")
+        new.write_text(json.dumps(json.loads(SERVICE_FILE) | quick | settings))
+        new.rename(self.file)
+
+    def start(self, command: str) -> None:
+        self.machine.start(f"env PORTWARDEN_ENDPOINTS={','.join(self.cluster.endpoints)} {command}")
+
+    def start_replica(self) -> None:
+        self.start(f"{PYTHON} {ROOT}/examples/scheduler.py {self.file}")
+
+
+def test_service_leaves_a_broken_worker_by_preemption(machine: Machine, tmp_path: Path) -> None:
+    site = TwoWorkers(machine, tmp_path)
+    job = site.pw.allocate(Claim("job", worker="gpu1", gpus=1), preemptible=True)
+    serve = "test $PORTWARDEN_WORKER = gpu1 && exec python3 server.py {address} {port}"
+    site.configure(count=1, command=shlex.join(["sh", "-c", serve]))
+    site.start_replica()
+
+    wait_for(lambda: site.pw.get("job").must_end, "the job is preempted")
+    site.pw.release(job)
+    wait_for(lambda: servers("gpu1"), "the server starts on the good worker")
+
+
+def test_service_keeps_its_gpus_while_jobs_wait(machine: Machine, tmp_path: Path) -> None:
+    site = TwoWorkers(machine, tmp_path)
+    cluster, pw, configure = site.cluster, site.pw, site.configure
 
     def serving(version: int) -> set[str]:
         """Returns the ready servers. A job never ends, so this notices each GPU that is lost."""
@@ -70,10 +99,10 @@ def test_service_keeps_its_gpus_while_jobs_wait(machine: Machine, tmp_path: Path
 
     configure(version=1)
     for _ in range(2):
-        machine.start(f"{endpoints} {PYTHON} {ROOT}/examples/scheduler.py {tmp_path}/service.json")
+        site.start_replica()
     wait_for(lambda: len(serving(1)) == 2, "the service fills both GPUs")
     for job in ["job", "job-spare --preemptible"]:
-        machine.start(f"{endpoints} portwarden allocate {job} --gpus 1 --wait 1h")
+        site.start(f"portwarden allocate {job} --gpus 1 --wait 1h")
     wait_for(lambda: len(cluster.run("queue")) == 2, "both jobs wait")
 
     crashed = serving(1)
@@ -90,7 +119,7 @@ def test_service_keeps_its_gpus_while_jobs_wait(machine: Machine, tmp_path: Path
     assert [held.slot or held.name for held in pw.allocations()] == ["alice/llm-0", "job"]
 
     # With a priority, the service grows before the job that has waited longer.
-    machine.start(f"{endpoints} portwarden allocate job-next --gpus 1 --wait 1h")
+    site.start("portwarden allocate job-next --gpus 1 --wait 1h")
     wait_for(lambda: pw.queue(name_prefix="job-next"), "another job waits")
     configure(version=3, count=3, priority=10)
     wait_for(lambda: len(pw.queue(name_prefix="alice/")) == 2, "both new slots wait")

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from pages import ROOT
-from portwarden_client import Allocation, Claim, NameTaken, NoCapacity, State, WaitingRequest
+from portwarden_client import Allocation, Claim, NoCapacity, State, Stop, WaitingRequest
 
 STABLE_SECONDS = 60
 STATES: dict[str, State] = {"unhealthy": "UNHEALTHY", "frozen": "UNKNOWN", "lost": "UNREACHABLE"}
@@ -22,6 +22,8 @@ class Fleet:
     def __init__(self) -> None:
         self.now = 0
         self.capacity = 20
+        self.jobs: dict[str, Allocation] = {}
+        """The jobs of other users, by the worker that each one fills."""
         self.servers: dict[str, Allocation] = {}
         self.waiting: dict[str, Claim] = {}
         self.started: list[Allocation] = []
@@ -30,11 +32,8 @@ class Fleet:
 
         self.example = runpy.run_path(str(ROOT / "examples/scheduler.py"))["main"].__globals__
         self.example["time"] = SimpleNamespace(monotonic=lambda: self.now)
-        self.example["launch"] = lambda _, held: self.started.append(held)
+        self.example["launch"] = lambda _, held: self.launch(held)
         self.example["answers"] = lambda held: self.fate(held) == "healthy"
-        self.example["Thread"] = lambda target, args, daemon: SimpleNamespace(
-            start=lambda: target(*args), is_alive=lambda: False
-        )
         self.configure(version=1)
 
     def configure(self, version: int, count: int = 10) -> None:
@@ -44,13 +43,21 @@ class Fleet:
     def run(self, seconds: int) -> None:
         for _ in range(seconds):
             self.now += 1
-            for held in [held for held in self.servers.values() if self.age(held) >= 3]:
+            for held in [held for held in self.servers.values() if self.has_loaded(held)]:
                 self.servers[held.name] = replace(held, state=STATES.get(self.fate(held), "ACTIVE"))
                 if self.fate(held) == "crashed":
                     del self.servers[held.name]
-            while self.waiting and len(self.servers) < self.capacity:
-                self.started.append(self.ensure(self.waiting.popitem()[1])[0])
-            self.example["reconcile"](self, self.service, self.memory)
+            for claim in list(self.waiting.values()):
+                self.ensure(claim, wait_lease=1)
+            self.example["reconcile"](self, self.service, self.memory, 1)
+
+    def launch(self, held: Allocation) -> None:
+        self.started.append(held)
+        if held.name in self.servers:
+            self.servers[held.name] = replace(held, uncollected=False)
+
+    def has_loaded(self, held: Allocation) -> bool:
+        return not held.uncollected and self.age(held) >= 3
 
     def age(self, held: Allocation) -> int:
         return self.now - held.granted_at_ms // 1000
@@ -59,8 +66,12 @@ class Fleet:
         running = [held for held in self.servers.values() if held.state in ("ACTIVE", "UNHEALTHY")]
         return sorted(map(version, running))
 
-    def allocations(self, **_: str) -> list[Allocation]:
-        return [self.servers[name] for name in sorted(self.servers)]
+    def caller(self) -> str:
+        return "unix:alice"
+
+    def allocations(self, name_prefix: str = "", selector: str = "") -> list[Allocation]:
+        servers = [self.servers[name] for name in sorted(self.servers)]
+        return servers if selector else [*servers, *self.jobs.values()]
 
     def queue(self, **_: str) -> list[WaitingRequest]:
         claims = self.waiting.values()
@@ -72,27 +83,36 @@ class Fleet:
         else:
             self.stopped.append(self.servers.pop(target.name))
 
-    def allocate(self, claim: Claim, wait: float, priority: int) -> Allocation:
-        """Another replica always asks first, and `run` starts its server later."""
-        self.waiting[claim.slot] = claim
-        raise NameTaken("a request waits for the slot")
+    def ensure(self, claim: Claim, wait_lease: int | None = None, priority: int = 0) -> None:
+        if any(held.slot == claim.slot and held.fills_slot for held in self.servers.values()):
+            return
 
-    def ensure(self, claim: Claim, priority: int = 0) -> tuple[Allocation, bool]:
-        allowed = [worker for worker in ["gpu1", "gpu2"] if worker not in claim.exclude]
-        if not allowed or len(self.servers) >= self.capacity:
+        allowed = sorted({"gpu1", "gpu2"} - claim.exclude.keys())
+        free = [worker for worker in allowed if worker not in self.jobs]
+        if free and len(self.servers) < self.capacity:
+            self.grant(claim, free)
+        elif allowed and wait_lease:
+            self.waiting.setdefault(claim.slot, claim)
+            for worker in self.jobs.keys() & allowed:
+                if self.jobs[worker].preemptible:
+                    self.jobs[worker] = replace(self.jobs[worker], stop=Stop("PREEMPTED"))
+        else:
             raise NoCapacity("nothing fits")
 
+    def grant(self, claim: Claim, workers: list[str]) -> None:
         held = Allocation(
             f"{claim.slot}.{self.now}",
-            worker=min(allowed, key=[held.worker for held in self.servers.values()].count),
+            worker=min(workers, key=[held.worker for held in self.servers.values()].count),
             slot=claim.slot,
             labels=dict(claim.labels),
             state="STARTING",
             fills_slot=True,
+            uncollected=True,
+            granted_by=self.caller(),
             granted_at_ms=self.now * 1000,
         )
         self.servers[held.name] = held
-        return held, True
+        self.waiting.pop(claim.slot, None)
 
 
 def version(held: Allocation) -> int:
@@ -213,13 +233,50 @@ def test_requests_follow_the_count_and_the_version(fleet: Fleet) -> None:
     assert (request.slot, request.labels["version"]) == ("alice/llm-10", "2")
 
 
-def test_request_accepts_a_worker_with_failed_starts(fleet: Fleet) -> None:
-    fleet.fate = lambda held: "crashed"
-    fleet.run(200)
-    fleet.capacity = 0
-    fleet.run(20)
-    assert fleet.memory.workers_to_avoid()
-    assert [claim.exclude for claim in fleet.waiting.values()] == [{}] * 10
+@pytest.fixture
+def cornered() -> Fleet:
+    """One server is wanted. A job fills gpu1, and every start on gpu2 fails."""
+    fleet = Fleet()
+    fleet.configure(version=1, count=1)
+    fleet.jobs["gpu1"] = Allocation("bob/job")
+    fleet.fate = lambda held: "crashed" if held.worker == "gpu2" else "healthy"
+    return fleet
+
+
+def test_slot_leaves_a_broken_worker_through_a_slow_preemption(cornered: Fleet) -> None:
+    cornered.jobs["gpu1"] = Allocation("bob/job", preemptible=True)
+    cornered.run(300)
+    assert cornered.jobs.pop("gpu1").stop
+
+    cornered.run(10)
+    assert [held.worker for held in cornered.started] == ["gpu2", "gpu1"]
+
+
+def test_waiting_slot_returns_to_a_repaired_worker(cornered: Fleet) -> None:
+    cornered.run(100)
+    assert cornered.waiting
+
+    cornered.fate = lambda held: "healthy"
+    cornered.run(30)
+    assert (cornered.versions(), cornered.waiting) == ([1], {})
+
+
+@pytest.mark.parametrize(
+    ("change", "is_started"),
+    [
+        ({}, True),
+        ({"labels": {"app": "llm", "version": "2"}}, False),
+        ({"granted_by": "token:other"}, False),
+        ({"slot": "alice/llm-10"}, False),
+    ],
+)
+def test_replica_starts_a_grant_that_could_be_its_own(
+    fleet: Fleet, change: dict[str, object], is_started: bool
+) -> None:
+    held = fleet.allocations()[0]
+    fleet.servers[held.name] = replace(held, state="STARTING", uncollected=True, **change)
+    fleet.run(1)
+    assert bool(fleet.started) == is_started
 
 
 def test_surplus_server_on_a_lost_worker_is_stopped(fleet: Fleet) -> None:
