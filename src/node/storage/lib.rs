@@ -61,6 +61,7 @@ mod journal;
 mod log;
 mod oldest_level;
 mod ownership;
+mod pending_writes;
 mod progress;
 mod proposal;
 mod purge_limit;

@@ -49,6 +49,7 @@ use super::disk::{COMMITTED, Changes, Disk, Key, PURGED, Sled, VOTE};
 use super::files::DirLock;
 use super::high_water_mark::{HighWaterMark, LogEnd};
 use super::journal::JournaledDisk;
+use super::pending_writes::PendingWrites;
 use super::purge_limit::{Coverage, PurgeLimit};
 use super::record::LogRecord;
 use super::recovery::{catch_panics, create_database, open_sled, sync_all_files};
@@ -157,8 +158,7 @@ struct Index {
     /// Position of the last entry. If the log is empty, this is the same as `purged`.
     last: Option<Position>,
     vote: Option<Ballot>,
-    /// Start times of the queued appends, votes and truncations, oldest first.
-    pending_since: VecDeque<Instant>,
+    pending: PendingWrites,
     /// Payload bytes of the entries found at the start, and of all entries appended since.
     appended_bytes: u64,
     tail: Tail,
@@ -420,10 +420,10 @@ impl LogStore {
         Ok(())
     }
 
-    /// Returns for how long the oldest queued operation has waited for the disk, or zero if none
-    /// waits.
-    pub fn oldest_pending_write_age(&self) -> Duration {
-        self.index().pending_since.front().map_or(Duration::ZERO, Instant::elapsed)
+    /// Returns how long the oldest queued operation has waited for a single sync of the disk, or
+    /// zero if none waits.
+    pub fn disk_wait(&self) -> Duration {
+        self.index().pending.disk_wait(Instant::now())
     }
 
     /// Returns whether so many bytes wait for the disk that this node should not be the leader.
@@ -533,7 +533,7 @@ impl LogStore {
     /// as the changes of the index.
     fn send(&self, index: &mut Index, op: Op) {
         if !matches!(op, Op::Purge(_)) {
-            index.pending_since.push_back(Instant::now());
+            index.pending.push(Instant::now());
         }
         if let Some(queue) = &self.shared.queue
             && !queue.send(op)
@@ -819,7 +819,7 @@ impl Writer {
         let committed = *self.state.committed();
         {
             let mut index = self.state.index();
-            index.pending_since.drain(..round.appended.len() + round.changed.len());
+            index.pending.record_flush(round.appended.len() + round.changed.len(), Instant::now());
             index.tail.record_flush(round.append, round.bytes, committed);
         }
 
@@ -893,6 +893,7 @@ impl Writer {
     fn update_mark(&mut self, step: impl FnOnce(&mut HighWaterMark) -> io::Result<()>) {
         let done = self.mark.as_mut().map_or(Ok(()), step);
         self.or_exit(done);
+        self.state.index().pending.record_progress(Instant::now());
     }
 
     /// Returns the value, or exits the process if the disk failed.
@@ -1013,18 +1014,18 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert_eq!(appended as usize, UNFLUSHED_MAX_BYTES / bytes + 1);
-        assert!(log.is_overloaded() && log.oldest_pending_write_age() > Duration::ZERO);
+        assert!(log.is_overloaded() && log.disk_wait() > Duration::ZERO);
         let decoded = |index: &Index| index.tail.decoded.len() * bytes;
         assert!(decoded(&log.index()) <= DECODED_AHEAD_BYTES);
         disk.set_latency(Duration::ZERO);
         log.wait_for_follower_capacity().await;
         assert!(!log.is_overloaded());
         log.save_vote(Ballot { term: 2, node: 1, committed: false }).await;
-        assert_eq!(log.oldest_pending_write_age(), Duration::ZERO);
+        assert_eq!(log.disk_wait(), Duration::ZERO);
         disk.set_latency(Duration::from_secs(3600));
         let vote = log.save_vote(Ballot { term: 3, node: 1, committed: false });
         assert!(tokio::time::timeout(Duration::from_secs(1), vote).await.is_err());
-        assert!(log.oldest_pending_write_age() > Duration::ZERO, "pending votes count too");
+        assert!(log.disk_wait() > Duration::ZERO, "pending votes count too");
     }
 
     /// Simulations repair the disk after their last fault, and expect the node to continue.

@@ -33,7 +33,7 @@ pub(crate) async fn run(replica: Arc<Replica>, assessor: Arc<Assessor>, log: Log
     let mut stalled = false;
     while replica.runs() {
         every.tick().await;
-        let waits = log.oldest_pending_write_age();
+        let waits = log.disk_wait();
         gauge!("portwarden_log_waits_seconds", "node" => id.clone()).set(waits.as_secs_f64());
         let was_stalled = mem::replace(&mut stalled, waits >= STALL_TIMEOUT);
         match (was_stalled, stalled) {
@@ -49,7 +49,7 @@ pub(crate) async fn run(replica: Arc<Replica>, assessor: Arc<Assessor>, log: Log
 
 /// Describes the disk of this node if it is stalled.
 pub(crate) fn problem(replica: &Replica) -> Option<Problem> {
-    let waited = replica.data.log().ok()?.oldest_pending_write_age();
+    let waited = replica.data.log().ok()?.disk_wait();
     (waited >= STALL_TIMEOUT).then(|| Problem::DiskHangs {
         member: replica.id(),
         path: Some(replica.data.path().into()),

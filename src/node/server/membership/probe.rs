@@ -114,12 +114,7 @@ impl Prober {
             version: env!("CARGO_PKG_VERSION").into(),
             feature_level_max: FEATURE_LEVEL,
             cannot_call: self.replica.network.links().broken(),
-            disk_wait_ms: self
-                .replica
-                .data
-                .log()
-                .ok()
-                .map(|log| ms(log.oldest_pending_write_age())),
+            disk_wait_ms: self.replica.data.log().ok().map(|log| ms(log.disk_wait())),
             clock_ms: wall_clock().0,
             machine: self.tls.as_ref().map(|tls| peer::Machine {
                 name: self.config.machine.clone().unwrap_or_default(),

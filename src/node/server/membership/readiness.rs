@@ -22,7 +22,7 @@ pub enum NotReady {
 }
 
 pub(crate) fn check(replica: &Replica) -> Result<(), NotReady> {
-    if replica.data.log().is_ok_and(|log| log.oldest_pending_write_age() >= STALL_TIMEOUT) {
+    if replica.data.log().is_ok_and(|log| log.disk_wait() >= STALL_TIMEOUT) {
         return Err(NotReady::Stalled);
     }
     check_accepts_writes(replica)

@@ -20,8 +20,7 @@ use crate::common::problem::Problem;
 /// Maximum number of log entries that a healthy member lacks. Under load, some are always in
 /// flight.
 pub(super) const LAG_MAX_ENTRIES: u64 = 256;
-/// A disk is stalled once a write has waited for this long. A write can wait for the sync in flight
-/// and then for its own, so a disk with syncs of 2 s stays below the limit.
+/// A disk is stalled once a write has waited this long for a single sync.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The leader's evidence about one member.

@@ -189,7 +189,7 @@ fn describe_gauges() {
         ("portwarden_backup_revision", "Revision of the newest scheduled backup; 0 without one"),
         (
             "portwarden_log_waits_seconds",
-            "How long the oldest unwritten log entry has waited for the disk",
+            "How long the oldest unwritten log entry has waited for a single sync",
         ),
         ("portwarden_log_purged_index", "Index of the last entry deleted from the log"),
         ("portwarden_snapshot_index", "Index of the last entry in the newest snapshot"),
