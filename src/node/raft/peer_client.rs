@@ -25,6 +25,7 @@ mod connection_check;
 mod links;
 mod messages;
 mod snapshot;
+mod transfers;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +53,7 @@ pub use self::calls::{ForwardError, JoinError};
 use self::connection_check::Attempts;
 pub use self::links::Links;
 pub use self::messages::PeerClient;
+use self::transfers::Transfers;
 use super::config::PEER_MESSAGE_MAX_BYTES;
 use super::convert::position;
 use super::election_pause::ElectionPause;
@@ -152,6 +154,7 @@ pub struct PeerNetwork {
     acknowledged: Arc<Mutex<BTreeMap<NodeId, Progress>>>,
     links: Arc<Links>,
     attempts: Arc<Attempts>,
+    transfers: Arc<Transfers>,
     /// The last other cluster that has called this node as one of its members, and when.
     foreign_call: Arc<Mutex<Option<(String, Instant)>>>,
     /// The term in which this leader sends no heartbeats, entries or snapshots for now.
@@ -179,6 +182,7 @@ impl PeerNetwork {
             acknowledged: Arc::default(),
             links: Arc::default(),
             attempts: Arc::default(),
+            transfers: Arc::default(),
             foreign_call: Arc::default(),
             suspended_term: Arc::default(),
             election_pause: ElectionPause::default(),
@@ -354,6 +358,15 @@ impl PeerNetwork {
     /// receiving it.
     pub fn send_snapshot_before(&self, index: u64) {
         self.left_behind.fetch_max(index, Ordering::Relaxed);
+    }
+
+    /// Whether a member is receiving or installing a snapshot from this node.
+    ///
+    /// The first chunks only fill buffers, also if none of them arrives. So a transfer counts once
+    /// it has lasted for longer than a connection that delivers nothing.
+    pub fn is_receiving_snapshot(&self, member: NodeId) -> bool {
+        let proof = CONNECT_TIMEOUT + KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT;
+        self.transfers.age(member).is_some_and(|age| age > proof)
     }
 
     fn needs_snapshot(&self, reply: &AppendReply) -> bool {
@@ -554,8 +567,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn member_that_accepts_no_entries_is_reported_after_a_while() {
+    fn network() -> PeerNetwork {
         let local = LocalIdentity {
             node_id: 1,
             incarnation: "one".into(),
@@ -563,7 +575,25 @@ mod tests {
             peer: String::new(),
             client_endpoint: String::new(),
         };
-        let network = PeerNetwork::new(local, ClusterCell::default(), Default::default());
+        PeerNetwork::new(local, ClusterCell::default(), Default::default())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn snapshot_counts_while_it_outlasts_a_dead_connection() {
+        let network = network();
+        let transfer = network.transfers.begin(3);
+        tokio::time::advance(KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT).await;
+        assert!(!network.is_receiving_snapshot(3));
+
+        tokio::time::advance(KEEPALIVE_TIMEOUT).await;
+        assert!(network.is_receiving_snapshot(3) && !network.is_receiving_snapshot(2));
+        drop(transfer);
+        assert!(!network.is_receiving_snapshot(3));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn member_that_accepts_no_entries_is_reported_after_a_while() {
+        let network = network();
         let fails = |why: &str| network.append_failed(3, &Unreachable::from_string(why).into());
         let latest = || network.failing().pop().map(|(member, _, why)| (member, why));
         for accepts in [true, false] {

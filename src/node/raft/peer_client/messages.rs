@@ -368,6 +368,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             length: snapshot.snapshot.length_bytes(),
         };
         let mut peer = self.rpc()?;
+        let _transfer = self.network.transfers.begin(self.target);
 
         let (parts, outgoing) = mpsc::channel(SNAPSHOT_CHUNKS_AHEAD);
         let progress = Arc::new(AtomicU64::new(0));

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::member_change::NotChanged;
 use super::probe::{PROBE_TIMEOUT, Prober};
+use super::progress::{Behind, Standstills};
 use super::report::Role;
 use super::roster::{Roster, Standing};
 use super::verdict::{Facts, Verdict};
@@ -28,6 +29,9 @@ use crate::replica::Replica;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the report about a disk counts. One lost probe must not end a stall.
 const DISK_REPORT_TTL: Duration = Duration::from_secs(5);
+/// A lost packet also blocks the heartbeats behind it, until the connection is replaced. So a stuck
+/// member counts as silent only after this time.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a change waits for a silent or stalled member. A new leader has had no responses yet,
 /// and a busy machine can pause for a moment.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,6 +52,7 @@ pub(crate) struct Assessor {
     replica: Arc<Replica>,
     prober: Arc<Prober>,
     disks: Mutex<BTreeMap<NodeId, DiskReport>>,
+    standstills: Mutex<Standstills>,
     lacked_test_at: Mutex<BTreeMap<NodeId, Instant>>,
     /// The test entry for which the last attempt at a change has waited in vain, and until when.
     unfinished_test: Mutex<Option<(TestEntry, Instant)>>,
@@ -71,12 +76,13 @@ impl Assessor {
             replica,
             prober,
             disks: Mutex::default(),
+            standstills: Mutex::default(),
             lacked_test_at: Mutex::default(),
             unfinished_test: Mutex::default(),
         }
     }
 
-    /// Runs on every node, and requests the reports about the disks while the node leads.
+    /// Runs on every node, and follows the disks and the progress of the members while it leads.
     pub async fn run(self: Arc<Self>) {
         let mut every = ticks(PROBE_INTERVAL);
         while self.replica.runs() {
@@ -86,7 +92,23 @@ impl Assessor {
                 join_all(view.members().into_keys().map(|id| self.probe(&view, id))).await;
             }
             guard(&self.disks).retain(|_, report| report.received_at.elapsed() < DISK_REPORT_TTL);
+            self.update_standstills();
         }
+    }
+
+    /// Only members with a recent report count, so that one that was down has time to catch up.
+    fn update_standstills(&self) {
+        let view = MembershipView::of(&self.replica);
+        let running: Vec<NodeId> = guard(&self.disks).keys().copied().collect();
+        let behind = running.into_iter().filter_map(|id| self.behind(&view, id));
+        guard(&self.standstills).update(behind);
+    }
+
+    fn behind(&self, view: &MembershipView, member: NodeId) -> Option<Behind> {
+        if view.lag(member) == 0 || self.replica.network.is_receiving_snapshot(member) {
+            return None;
+        }
+        Some(Behind { member, term: view.term(), acknowledged: view.acknowledged(member) })
     }
 
     /// Updates the report about a member's disk. Returns whether the member runs and has responded.
@@ -198,6 +220,7 @@ impl Assessor {
     fn assess(&self, view: &MembershipView, test: Option<TestEntry>) -> Roster {
         let voters = view.voters();
         let disks = guard(&self.disks);
+        let standstills = guard(&self.standstills);
         let mut lacked_test_at = guard(&self.lacked_test_at);
         lacked_test_at.retain(|id, _| view.member(*id).is_ok());
         let now = Instant::now();
@@ -209,11 +232,14 @@ impl Assessor {
             }
 
             let lag_entries = view.lag(id);
+            let has_contact = view.has_responded_within(id, RECONNECT_TIMEOUT);
+            let behind = self.behind(view, id).filter(|_| has_contact);
             let verdict = Verdict::of(Facts {
                 is_pending: member.is_pending(),
                 responds_to_heartbeats: view.responds_to_heartbeats(id),
                 disk_wait: disks.get(&id).and_then(|report| report.wait),
                 lag_entries,
+                standstill: behind.map_or(Duration::ZERO, |behind| standstills.duration(behind)),
                 lacks_test_entry,
             });
             let is_voter = voters.contains(&id);

@@ -40,6 +40,8 @@
 //!                                 stalled
 //! ```
 //!
+//! A lagging member is *stuck* once it has made no progress for 10 s.
+//!
 //! A verdict depends only on the current facts, so any one can follow any other. Only a healthy
 //! member counts for a quorum, gets a vote, or becomes the leader's successor.
 //!
@@ -66,6 +68,7 @@ pub(crate) mod maintenance;
 pub(crate) mod member_change;
 pub(crate) mod moves;
 pub(crate) mod probe;
+mod progress;
 pub(crate) mod readiness;
 pub(crate) mod report;
 pub(crate) mod rollback_check;

@@ -3,7 +3,7 @@
 //! | verdict | counts for a quorum, can get a vote, can lead | is replaced after the delay |
 //! |---|---|---|
 //! | healthy | yes | no |
-//! | lagging | no | no |
+//! | lagging or stuck | no | no |
 //! | stalled, silent or pending | no | yes |
 //!
 //! Heartbeats alone cannot decide this, because a follower responds to them without its disk.
@@ -22,6 +22,8 @@ use crate::common::problem::Problem;
 pub(super) const LAG_MAX_ENTRIES: u64 = 256;
 /// A disk is stalled once a write has waited this long for a single sync.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A member is stuck once it has lacked log entries for this long without any progress.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The leader's evidence about one member.
 #[derive(Debug, Clone, Copy)]
@@ -32,6 +34,9 @@ pub(super) struct Facts {
     /// that, which is no failure.
     pub disk_wait: Option<Duration>,
     pub lag_entries: u64,
+    /// How long the member has lacked entries without any [progress](super::progress). Zero if it
+    /// has not responded to heartbeats even now and then.
+    pub standstill: Duration,
     /// The leader has written a [test entry](super::assessor), and the member has not stored it.
     pub lacks_test_entry: bool,
 }
@@ -50,6 +55,11 @@ pub enum Verdict {
     Lagging {
         entries: u64,
     },
+    /// The node responds, but its log does not grow. This counts as lagging.
+    Stuck {
+        entries: u64,
+        standstill: Duration,
+    },
     Healthy,
 }
 
@@ -66,6 +76,9 @@ impl Verdict {
         if let Some(disk_wait) = facts.disk_wait.filter(|wait| *wait >= STALL_TIMEOUT) {
             return Verdict::Stalled { disk_wait };
         }
+        if facts.standstill >= PROGRESS_TIMEOUT {
+            return Verdict::Stuck { entries: facts.lag_entries, standstill: facts.standstill };
+        }
         if !facts.responds_to_heartbeats {
             return Verdict::Silent;
         }
@@ -81,7 +94,7 @@ impl Verdict {
     }
 
     pub(super) fn is_lagging(self) -> bool {
-        matches!(self, Verdict::Lagging { .. })
+        matches!(self, Verdict::Lagging { .. } | Verdict::Stuck { .. })
     }
 
     pub(super) fn is_stalled(self) -> bool {
@@ -97,6 +110,9 @@ impl Verdict {
             }
             Verdict::Silent => Some(Problem::MemberSilent { member }),
             Verdict::Lagging { entries } => Some(Problem::MemberLags { member, entries }),
+            Verdict::Stuck { entries, standstill } => {
+                Some(Problem::MemberStuck { member, entries, standstill })
+            }
             Verdict::Healthy => None,
         }
     }
@@ -113,6 +129,9 @@ impl Verdict {
             Verdict::Lagging { entries } => {
                 format!("member {id} is {entries} log entries behind (limit: {LAG_MAX_ENTRIES})")
             }
+            Verdict::Stuck { standstill, .. } => {
+                format!("member {id} has lagged for {} s without progress", standstill.as_secs())
+            }
             Verdict::Healthy => format!("member {id} is healthy"),
         }
     }
@@ -127,6 +146,7 @@ mod tests {
         responds_to_heartbeats: true,
         disk_wait: Some(Duration::ZERO),
         lag_entries: 0,
+        standstill: Duration::ZERO,
         lacks_test_entry: false,
     };
 
@@ -145,6 +165,16 @@ mod tests {
         for disk_wait in [Some(Duration::from_secs(4)), None] {
             assert_eq!(Verdict::of(Facts { disk_wait, ..HEALTHY }), Verdict::Healthy);
         }
+    }
+
+    #[test]
+    fn small_lag_without_progress_counts_as_lagging() {
+        let after = |standstill| Verdict::of(Facts { lag_entries: 52, standstill, ..HEALTHY });
+        assert_eq!(after(Duration::from_secs(9)), Verdict::Healthy);
+
+        let standstill = Duration::from_secs(10);
+        assert_eq!(after(standstill), Verdict::Stuck { entries: 52, standstill });
+        assert!(after(standstill).is_lagging());
     }
 
     #[test]

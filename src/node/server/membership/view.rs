@@ -111,13 +111,17 @@ impl MembershipView {
 
     /// Returns whether a member has responded to this leader within [`CONTACT_TIMEOUT`].
     pub(super) fn responds_to_heartbeats(&self, id: NodeId) -> bool {
+        self.has_responded_within(id, CONTACT_TIMEOUT)
+    }
+
+    pub(super) fn has_responded_within(&self, id: NodeId, limit: Duration) -> bool {
         id == self.metrics.id
             || self.metrics.heartbeat.as_ref().is_some_and(|heard| {
                 use openraft::async_runtime::Instant as _;
                 heard
                     .get(&id)
                     .and_then(Option::as_ref)
-                    .is_some_and(|at| at.into_inner().elapsed() < CONTACT_TIMEOUT)
+                    .is_some_and(|at| at.into_inner().elapsed() < limit)
             })
     }
 

@@ -175,6 +175,15 @@ impl From<Problem> for v1::Problem {
                 "The member catches up automatically. If the lag grows, check its disk and its \
                  network.",
             ),
+            Problem::MemberStuck { member, entries, standstill } => message(
+                Kind::MemberLags,
+                of_member(member),
+                format!(
+                    "member {member} is {entries} log entries behind, without progress for {} s",
+                    standstill.as_secs()
+                ),
+                "Check its log, and the MTU of its link to the leader.",
+            ),
             Problem::MemberRecovers { member } => message(
                 Kind::MemberRecovering,
                 of_member(member),

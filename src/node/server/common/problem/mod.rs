@@ -90,6 +90,12 @@ pub(crate) enum Problem {
         member: NodeId,
         entries: u64,
     },
+    /// The member lacks entries, and has made no progress for the time `standstill`.
+    MemberStuck {
+        member: NodeId,
+        entries: u64,
+        standstill: Duration,
+    },
     MemberRecovers {
         member: NodeId,
     },

@@ -96,7 +96,7 @@ pub(super) fn decide(sizing: Sizing, roster: &Roster, overdue: &BTreeSet<NodeId>
 
 /// Whether this member is gone, and another one responds at its address.
 fn is_superseded(roster: &Roster, id: NodeId) -> bool {
-    let responds = |id| matches!(roster.verdict(id), Verdict::Healthy | Verdict::Lagging { .. });
+    let responds = |id| roster.verdict(id) == Verdict::Healthy || roster.verdict(id).is_lagging();
     roster.verdict(id).is_absent() && roster.at_address_of(id).into_iter().any(responds)
 }
 

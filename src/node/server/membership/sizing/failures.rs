@@ -35,7 +35,7 @@ impl Failures {
                     now.checked_sub(disk_wait - STALL_TIMEOUT).unwrap_or(now)
                 }
                 _ if planted::is(Bug::ReplacedWhileHealthy) => known?,
-                Verdict::Healthy | Verdict::Lagging { .. } => return None,
+                Verdict::Healthy | Verdict::Lagging { .. } | Verdict::Stuck { .. } => return None,
             };
             Some((id, since.min(known.unwrap_or(now))))
         });
