@@ -15,7 +15,7 @@ use portwarden_raft::{Member, NodeId};
 use portwarden_util::guard;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::member_change::NotChanged;
+use super::member_change::{LowSpace, NotChanged};
 use super::probe::{PROBE_TIMEOUT, Prober};
 use super::progress::{Behind, Standstills};
 use super::report::Role;
@@ -60,6 +60,7 @@ pub(crate) struct Assessor {
 
 struct DiskReport {
     wait: Option<Duration>,
+    low_space: Option<LowSpace>,
     received_at: Instant,
 }
 
@@ -89,7 +90,7 @@ impl Assessor {
             every.tick().await;
             let view = MembershipView::of(&self.replica);
             if view.leads().is_ok() {
-                join_all(view.members().into_keys().map(|id| self.probe(&view, id))).await;
+                self.probe_all(&view, view.members().into_keys()).await;
             }
             guard(&self.disks).retain(|_, report| report.received_at.elapsed() < DISK_REPORT_TTL);
             self.update_standstills();
@@ -111,12 +112,23 @@ impl Assessor {
         Some(Behind { member, term: view.term(), acknowledged: view.acknowledged(member) })
     }
 
+    /// Updates the reports about these disks. A new leader has none yet.
+    pub(super) async fn probe_all(
+        &self,
+        view: &MembershipView,
+        members: impl IntoIterator<Item = NodeId>,
+    ) {
+        join_all(members.into_iter().map(|id| self.probe(view, id))).await;
+    }
+
     /// Updates the report about a member's disk. Returns whether the member runs and has responded.
     pub(super) async fn probe(&self, view: &MembershipView, id: NodeId) -> bool {
         let Ok(member) = view.member(id) else { return false };
         let Some(report) = self.prober.ask(id, member, PROBE_TIMEOUT).await else { return false };
 
-        let disk = DiskReport { wait: report.disk_wait, received_at: Instant::now() };
+        let free_bytes = report.details.free_bytes;
+        let low_space = report.details.low_space.then_some(LowSpace { free_bytes });
+        let disk = DiskReport { wait: report.disk_wait, low_space, received_at: Instant::now() };
         guard(&self.disks).insert(id, disk);
         report.role != Role::Starting
     }
@@ -245,7 +257,8 @@ impl Assessor {
             let is_voter = voters.contains(&id);
             let peer = member.peer.clone();
             let lacked_test_at = lacked_test_at.get(&id).copied();
-            (id, Standing { is_voter, peer, verdict, lag_entries, lacked_test_at })
+            let low_space = disks.get(&id).and_then(|report| report.low_space);
+            (id, Standing { is_voter, peer, verdict, low_space, lag_entries, lacked_test_at })
         };
 
         let members = view.members().into_iter().map(assess).collect();

@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use super::Membership;
 use super::assessor::RESPONSE_MARGIN;
-use super::member_change::{MemberChange, NotChanged};
+use super::member_change::{MemberChange, NotChanged, Urgency};
 use super::probe::PROBE_TIMEOUT;
 use super::roster::Roster;
 use super::transfer::{hand_over_to, wait_until_led_by};
@@ -80,7 +80,7 @@ impl Membership {
                 self.add(view, id, self.new_record(peer, client, &by), &by, deadline).await
             }
             MemberChange::Promote { id } => self.promote(view, id, deadline).await,
-            MemberChange::Remove { id, force } => self.remove(view, id, force, deadline).await,
+            MemberChange::Remove { id, urgency } => self.remove(view, id, urgency, deadline).await,
             MemberChange::Transfer { id } => self.transfer(view, id, deadline).await,
             MemberChange::FeatureLevel { level } => self.raise_level(level, deadline).await,
             MemberChange::Size { voters, replace_after } => {
@@ -100,6 +100,7 @@ impl Membership {
             return Ok(());
         }
 
+        self.assessor.probe_all(view, view.voters().into_iter().chain([id])).await;
         let rule = |roster: &Roster| roster.check_promotion(id);
         let voters = self.assessor.verify(view, deadline, rule).await?;
         info!(id, "promoting a member");
@@ -110,7 +111,7 @@ impl Membership {
         &self,
         view: &MembershipView,
         id: NodeId,
-        force: bool,
+        urgency: Urgency,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
         let Ok(member) = view.member(id) else {
@@ -126,13 +127,17 @@ impl Membership {
         if left.is_empty() {
             return Err(NotChanged::LastVoter(id));
         }
+        if is_voter && urgency == Urgency::Planned {
+            self.assessor.probe_all(view, left).await;
+        }
 
+        let force = urgency == Urgency::Forced;
         if id == self.replica.id() {
             // This leader cannot remove itself. It transfers the leadership, and the client retries
             // at the next leader.
             let rule = |roster: &Roster| {
                 if !force {
-                    roster.check_removal(id)?;
+                    roster.check_removal(id, urgency)?;
                     roster.check_transfer(roster.successor()?)?;
                 }
                 roster.successor()
@@ -142,7 +147,8 @@ impl Membership {
             return Err(CallError::NotLeader { leader: Some(successor) }.into());
         }
         if is_voter && !force {
-            self.assessor.verify(view, deadline, |roster| roster.check_removal(id)).await?;
+            let rule = |roster: &Roster| roster.check_removal(id, urgency);
+            self.assessor.verify(view, deadline, rule).await?;
         } else if !force {
             self.assessor.roster(view).check_learner_change()?;
         }

@@ -23,7 +23,7 @@ use portwarden_table::{
 use tracing::{info, warn};
 
 use super::Membership;
-use super::member_change::{MemberChange, NotChanged};
+use super::member_change::{MemberChange, NotChanged, Urgency};
 use super::probe::PROBE_TIMEOUT;
 use crate::common::wall_clock::wall_clock;
 use crate::{CallError, Deadline};
@@ -64,7 +64,8 @@ impl Membership {
         if !force {
             self.keep_history_of(id, deadline).await?;
         }
-        self.change_members(MemberChange::Remove { id, force }, deadline).await?;
+        let urgency = if force { Urgency::Forced } else { Urgency::Planned };
+        self.change_members(MemberChange::Remove { id, urgency }, deadline).await?;
         let certificates = self.certificates();
         let Some(record) = certificates.find(RecordKey::Member(id)).next() else { return Ok(()) };
         let name = record.name.clone();
@@ -107,8 +108,9 @@ impl Membership {
             }
         }
 
+        let urgency = if force { Urgency::Urgent } else { Urgency::Planned };
         for name in names {
-            self.revoke_certificates(name, caller, deadline).await.map_err(interrupted)?;
+            self.revoke(name, urgency, caller, deadline).await.map_err(interrupted)?;
         }
         let force = force.then(|| "its machine was removed".into());
         let remove = Command::RemoveWorker { name: name.clone(), force };
@@ -140,13 +142,23 @@ impl Membership {
         caller: Caller<'_>,
         deadline: Deadline,
     ) -> Result<bool, NotChanged> {
+        self.revoke(name, Urgency::Urgent, caller, deadline).await
+    }
+
+    async fn revoke(
+        &self,
+        name: Arc<str>,
+        urgency: Urgency,
+        caller: Caller<'_>,
+        deadline: Deadline,
+    ) -> Result<bool, NotChanged> {
         let revoke = Command::RevokeCertificates { name: name.clone() };
         // A new leader may not have applied the latest membership yet.
         self.reader.read(deadline).await?;
         let view = self.view();
         for (id, member) in view.members_including_leaving() {
             if member.certificate == *name {
-                self.change_members(MemberChange::Remove { id, force: false }, deadline).await?;
+                self.change_members(MemberChange::Remove { id, urgency }, deadline).await?;
             }
         }
 
@@ -180,7 +192,8 @@ impl Membership {
             // A new leader may not have applied the record of a member yet.
             self.reader.read(deadline).await?;
             if let Some(id) = self.refused_member() {
-                self.change_members(MemberChange::Remove { id, force: false }, deadline).await?;
+                let removal = MemberChange::Remove { id, urgency: Urgency::Urgent };
+                self.change_members(removal, deadline).await?;
                 warn!(id, "removed a member whose certificate the cluster does not accept");
             }
         }

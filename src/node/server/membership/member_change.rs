@@ -20,9 +20,8 @@ pub enum MemberChange {
     Add { id: NodeId, peer: String, client: String, by: Requester },
     /// Makes a learner a voter.
     Promote { id: NodeId },
-    /// Removes a member. With `force`, even if the remaining voters have no healthy majority, or
-    /// lack its history.
-    Remove { id: NodeId, force: bool },
+    /// Removes a member.
+    Remove { id: NodeId, urgency: Urgency },
     /// Transfers the leadership to this member.
     Transfer { id: NodeId },
     /// Raises the feature level of the cluster. All members must support the new level.
@@ -30,6 +29,24 @@ pub enum MemberChange {
     /// Sets the number of voters that the leader maintains automatically. A value that is `None`
     /// stays.
     Size { voters: Option<u32>, replace_after: Option<Millis> },
+}
+
+/// The conditions under which the leader refuses a removal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Urgency {
+    /// The remaining voters must have a healthy majority, and allocations must not stop for lack of
+    /// disk space.
+    Planned,
+    /// Only the healthy majority is needed. A full disk must not delay a revocation.
+    Urgent,
+    /// There is no condition.
+    Forced,
+}
+
+/// A member has less free disk space than its `--low-space`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LowSpace {
+    pub free_bytes: u64,
 }
 
 /// The origin of a request to add a member.
@@ -106,6 +123,14 @@ pub enum NotChanged {
     )]
     NoQuorum { voters: BTreeSet<NodeId>, unhealthy: BTreeMap<NodeId, Verdict> },
     #[error(
+        "after the change, the cluster would refuse new allocations, because no majority of the \
+         voters {} has disk space: {}. First free some space there. A removal can be forced \
+         (--force)",
+        .voters.iter().join(", "),
+        describe_disks(.low)
+    )]
+    NoSpace { voters: BTreeSet<NodeId>, low: BTreeMap<NodeId, LowSpace> },
+    #[error(
         "the disk of member {0} hangs, and this member leads: first remove it (portwarden member \
          remove {0}), or transfer the leadership"
     )]
@@ -160,6 +185,13 @@ impl NotChanged {
 
 fn describe_all(verdicts: &BTreeMap<NodeId, Verdict>) -> String {
     verdicts.iter().map(|(id, verdict)| verdict.describe(*id)).join(", and ")
+}
+
+fn describe_disks(low: &BTreeMap<NodeId, LowSpace>) -> String {
+    let mut disks = low.iter().map(|(id, LowSpace { free_bytes })| {
+        format!("the disk of member {id} has only {free_bytes} bytes free")
+    });
+    disks.join(", and ")
 }
 
 impl From<Refusal> for NotChanged {

@@ -82,7 +82,9 @@ use std::sync::Arc;
 
 use self::assessor::Assessor;
 use self::editor::Editor;
-pub use self::member_change::{MEMBERS_MAX, MemberChange, NotChanged, Requester};
+pub use self::member_change::{
+    LowSpace, MEMBERS_MAX, MemberChange, NotChanged, Requester, Urgency,
+};
 use self::probe::Prober;
 pub use self::readiness::NotReady;
 use self::rollback_check::RollbackCheck;

@@ -17,6 +17,7 @@ use super::view::MembershipView;
 use crate::common::config::NodeConfig;
 use crate::common::wall_clock::wall_clock;
 use crate::replica::Replica;
+use crate::requests::disk_space::Space;
 
 /// Timeout of a probe to a member.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
@@ -27,6 +28,7 @@ pub(crate) type Probed = Vec<(NodeId, Option<Report>)>;
 pub(crate) struct Prober {
     config: Arc<NodeConfig>,
     replica: Arc<Replica>,
+    space: Space,
     tls: Option<ServerTls>,
     /// The certificate of the commands on this machine, if `portwarden up` has created one.
     client_fingerprint: Option<KeyFingerprint>,
@@ -36,10 +38,11 @@ impl Prober {
     pub fn new(
         config: Arc<NodeConfig>,
         replica: Arc<Replica>,
+        space: Space,
         tls: Option<ServerTls>,
         client_fingerprint: Option<KeyFingerprint>,
     ) -> Prober {
-        Prober { config, replica, tls, client_fingerprint }
+        Prober { config, replica, space, tls, client_fingerprint }
     }
 
     /// Requests the state of a member, or reads it if the member is this node. Returns `None` if
@@ -81,11 +84,12 @@ impl Prober {
         join_all(asked).await
     }
 
-    /// Returns the identity of this node, and its state in Raft. The status adds its findings
-    /// before a peer receives this.
+    /// Returns the identity of this node, and the state of its Raft and its disk. The status adds
+    /// its findings before a peer receives this.
     pub fn own_state(&self) -> peer::ProbeResponse {
         let view = MembershipView::of(&self.replica);
         let metrics = &view.metrics;
+        let space = self.space.own();
 
         peer::ProbeResponse {
             pristine: self.replica.was_pristine() && !self.replica.is_bootstrapped(),
@@ -115,6 +119,8 @@ impl Prober {
             feature_level_max: FEATURE_LEVEL,
             cannot_call: self.replica.network.links().broken(),
             disk_wait_ms: self.replica.data.log().ok().map(|log| ms(log.disk_wait())),
+            low_space: space.is_some_and(|space| space.low),
+            free_bytes: space.map_or(0, |space| space.free_bytes),
             clock_ms: wall_clock().0,
             machine: self.tls.as_ref().map(|tls| peer::Machine {
                 name: self.config.machine.clone().unwrap_or_default(),

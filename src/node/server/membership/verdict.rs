@@ -8,6 +8,9 @@
 //!
 //! Heartbeats alone cannot decide this, because a follower responds to them without its disk.
 //!
+//! A member that is low on disk space still stores entries, so it can be healthy. The
+//! [roster](super::roster) has the rules for such members.
+//!
 //! A stalled member still runs. So only a silent member can give up its address to another node.
 
 use std::time::Duration;

@@ -81,7 +81,9 @@ impl Parts {
 
         // The members and their certificates.
         let client = Credentials::new(&config.data_dir).client_id().map(|id| id.fingerprint);
-        let prober = Arc::new(Prober::new(config.clone(), replica.clone(), tls.clone(), client));
+        let prober =
+            Prober::new(config.clone(), replica.clone(), space.clone(), tls.clone(), client);
+        let prober = Arc::new(prober);
         let membership = Arc::new(Membership::new(
             config.clone(),
             replica.clone(),
@@ -122,7 +124,6 @@ impl Parts {
             replica: replica.clone(),
             history: history.clone(),
             writer: writer.clone(),
-            space: space.clone(),
             throttle: throttle.clone(),
             prober: prober.clone(),
             membership: membership.clone(),

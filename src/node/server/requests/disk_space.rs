@@ -167,10 +167,24 @@ fn refusal(
     let may_have_space = |(_, (room, at)): &&(NodeId, (Option<DiskSpace>, Instant))| {
         !room.is_some_and(|room| room.low) && now.saturating_duration_since(*at) < RESPONSE_TTL
     };
-    if low.is_empty() || voters.iter().filter(may_have_space).count() > voters.len() / 2 {
+    let with_space = voters.iter().filter(may_have_space).count();
+    if (VoterCounts { all: voters.len(), low: low.len(), with_space }).allow_growth() {
         return None;
     }
     Some(format!("{}; a node needs {low_bytes}", low.join(", ")))
+}
+
+/// The numbers that decide whether the table may grow. A silent voter has no space to offer.
+pub(crate) struct VoterCounts {
+    pub all: usize,
+    pub low: usize,
+    pub with_space: usize,
+}
+
+impl VoterCounts {
+    pub fn allow_growth(&self) -> bool {
+        self.low == 0 || self.with_space > self.all / 2
+    }
 }
 
 /// Returns whether a command makes the table grow. Claims whose names are all taken are a retry,

@@ -18,7 +18,6 @@ use crate::membership::Membership;
 use crate::membership::probe::Prober;
 use crate::replica::Replica;
 use crate::requests::Writer;
-use crate::requests::disk_space::Space;
 use crate::requests::throttle::Throttle;
 
 /// The sources of the response. This type only reads them.
@@ -26,7 +25,6 @@ pub(crate) struct OwnState {
     pub replica: Arc<Replica>,
     pub history: Arc<History>,
     pub writer: Arc<Writer>,
-    pub space: Space,
     pub throttle: Arc<Throttle>,
     pub prober: Arc<Prober>,
     pub membership: Arc<Membership>,
@@ -43,15 +41,12 @@ impl OwnState {
     }
 
     pub fn report(&self) -> peer::ProbeResponse {
-        let space = self.space.own();
         let growth_refused = self.replica.leads().and_then(|_| self.writer.refuses_growth());
         let findings = self.samples.findings();
         let replacements = self.membership.replacements();
         let problems = findings.problems.into_iter().chain(self.throttle.problems());
 
         peer::ProbeResponse {
-            low_space: space.is_some_and(|space| space.low),
-            free_bytes: space.map_or(0, |space| space.free_bytes),
             growth_refused: growth_refused.unwrap_or_default(),
             problem_details: problems.map_into().collect(),
             notes: findings.notes,

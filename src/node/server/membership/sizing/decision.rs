@@ -18,10 +18,14 @@
 //!   spare has the log.
 //! - The spares are healthy.
 //!
+//! A spare that is low on disk space is the last choice. It replaces a failed voter, because a low
+//! voter is better than none. But growth never makes the cluster refuse allocations.
+//!
 //! A healthy or lagging voter never loses its vote, also if there are more voters than necessary.
 
 use std::collections::BTreeSet;
 
+use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::NodeId;
 use portwarden_table::Sizing;
@@ -75,9 +79,11 @@ pub(super) fn decide(sizing: Sizing, roster: &Roster, overdue: &BTreeSet<NodeId>
     let mut spares = &learners & &roster.healthy();
     // Two members at one address have the same certificate, which must not have two votes.
     spares.retain(|id| roster.at_address_of(*id).is_disjoint(&voters));
+    let low = roster.low();
+    let spares: Vec<NodeId> = spares.into_iter().sorted_by_key(|id| low.contains(id)).collect();
 
     if overdue.is_empty() && unhealthy.is_empty() {
-        grow(sizing.voters as usize, voters.len(), spares)
+        grow(sizing.voters as usize, roster, &spares)
     } else if overdue.is_empty() {
         Step::Wait
     } else if !has_quorum {
@@ -111,21 +117,21 @@ fn takeover(roster: &Roster) -> Option<Step> {
 }
 
 /// Adds as many voters as possible, up to `wanted`, so that their number is odd.
-fn grow(wanted: usize, voters: usize, spares: BTreeSet<NodeId>) -> Step {
-    let possible = wanted.min(voters + spares.len());
-    let odd = if possible.is_multiple_of(2) { possible.saturating_sub(1) } else { possible };
-    match odd.checked_sub(voters) {
-        None | Some(0) => Step::Wait,
-        Some(missing) => {
-            let added = spares.into_iter().take(missing).collect();
-            Step::ChangeVoters { added, replaced: BTreeSet::new() }
+fn grow(wanted: usize, roster: &Roster, spares: &[NodeId]) -> Step {
+    let voters = roster.voters();
+    let possible = spares.len().min(wanted.saturating_sub(voters.len()));
+    for count in (1..=possible).rev() {
+        let added: BTreeSet<NodeId> = spares[..count].iter().copied().collect();
+        let grown = &voters | &added;
+        if !grown.len().is_multiple_of(2) && roster.check_space(&grown).is_ok() {
+            return Step::ChangeVoters { added, replaced: BTreeSet::new() };
         }
     }
+    Step::Wait
 }
 
 #[cfg(test)]
 mod tests {
-    use itertools::Itertools as _;
     use portwarden_table::Millis;
 
     use super::*;
@@ -239,6 +245,23 @@ mod tests {
             ("1 2 3 4:gone-spare@3", "remove 4"),
         ] {
             assert_eq!(step(3, members), expected, "{members}");
+        }
+    }
+
+    #[test]
+    fn low_spare_is_the_last_choice() {
+        for (voters, members, expected) in [
+            (3, "1 2:low 3:gone 4:low-spare 5:spare", "5 for 3"),
+            (3, "1 2:low 3:gone 4:low-spare", "4 for 3"),
+            (3, "1 2:low 3:away 4:low-spare@3", "4 for 3"),
+            (3, "1:hung 2:low 3:low 4:spare", "hand over"),
+            (3, "1 2 3:low 4:spare", "wait"),
+            (3, "1 2:low-spare 3:spare 4:spare", "add 3 4"),
+            (3, "1 2:low-spare 3:spare", "add 2 3"),
+            (3, "1 2:low-spare 3:low-spare", "wait"),
+            (5, "1 2:low-spare 3:low-spare 4:low-spare 5:spare", "add 2 5"),
+        ] {
+            assert_eq!(step(voters, members), expected, "{voters} voters of {members}");
         }
     }
 

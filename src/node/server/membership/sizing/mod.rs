@@ -8,11 +8,13 @@ mod decision;
 mod failures;
 pub(super) mod replacements;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::{counter, gauge};
 use openraft::ChangeMembers;
+use portwarden_raft::NodeId;
 use portwarden_table::{Command, Sizing};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -109,13 +111,19 @@ async fn take(
             info!(id, "removed a member whose node has a new id");
         }
         Step::ChangeVoters { added, replaced } => {
+            // A spare that has just joined has not reported its free space yet.
+            assessor.probe_all(view, &assessor.roster(view).healthy() - &view.voters()).await;
+
             // The verdicts after the test entry must lead to the same step, but may choose other
-            // spares.
+            // spares. A low one must not win only because it has stored the entry first.
             let rule = |roster: &Roster| {
                 failures.update(view.term(), roster);
+                let count_low = |spares: &BTreeSet<NodeId>| (spares & &roster.low()).len();
                 match decide(sizing, roster, &failures.overdue(sizing, roster)) {
                     Step::ChangeVoters { added: tested, replaced: failed }
-                        if failed == *replaced && tested.len() == added.len() =>
+                        if failed == *replaced
+                            && tested.len() == added.len()
+                            && count_low(&tested) <= count_low(added) =>
                     {
                         Ok(tested)
                     }
