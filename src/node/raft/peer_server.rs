@@ -394,6 +394,8 @@ impl Peer for PeerService {
         let state = if is_sender && let Some(limit_ms) = message.check_connections_ms {
             let connections = network.check_connections(Duration::from_millis(limit_ms)).await;
             proto::ProbeResponse { connections: Some(connections), ..Default::default() }
+        } else if let Some(echo) = message.echo {
+            proto::ProbeResponse { echo, ..Default::default() }
         } else {
             self.hooks.probe(message).await
         };

@@ -4,10 +4,14 @@
 //! only a new one shows whether two members could still connect after a restart. An attempt has no
 //! effect on the open connections, whatever its outcome.
 //!
+//! Each connection also carries a large message in both directions. If the MTU of a link is wrong,
+//! heartbeats and probes arrive, and only large packets vanish.
+//!
 //! Every reader can request the status, so concurrent checks share their attempts. A result counts
 //! only for the checks that had begun before the attempt.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,6 +24,7 @@ use portwarden_proto::{ms, peer as proto};
 use portwarden_util::guard;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
+use tonic::transport::Channel;
 
 use super::{Lane, PeerNetwork, REFUSAL_KEY, connect};
 use crate::identity::RefusalKind;
@@ -30,6 +35,8 @@ use crate::types::NodeId;
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest timeout that another member can request.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The size of the large message. It fills a jumbo frame of 9 000 bytes.
+const LARGE_MESSAGE_BYTES: usize = 16 << 10;
 
 /// The attempts to each member. Each lock admits one attempt at a time.
 #[derive(Debug, Default)]
@@ -99,8 +106,11 @@ impl PeerNetwork {
         peer: String,
         limit: Duration,
     ) -> proto::ConnectionAttempt {
-        let attempt = self.attempts.share(target, self.try_connection(target, &peer));
-        let (outcome, why) = match timeout(limit.min(CHECK_TIMEOUT), attempt).await {
+        let limit = limit.min(CHECK_TIMEOUT);
+        // An attempt can wait twice, and this check can have to wait for another attempt first.
+        let patience = limit / 5;
+        let attempt = self.attempts.share(target, self.try_connection(target, &peer, patience));
+        let (outcome, why) = match timeout(limit, attempt).await {
             Ok(Ok(())) => (Outcome::Connected, String::new()),
             Ok(Err(Failure { outcome, why })) => (outcome, why),
             Err(_) => (Outcome::Unreachable, "no response".into()),
@@ -119,12 +129,48 @@ impl PeerNetwork {
         }
     }
 
-    /// Connects as Raft does, and sends a probe, for which the member checks this node's identity.
-    async fn try_connection(&self, target: NodeId, peer: &str) -> Result<(), Failure> {
-        let channel = connect(peer, &self.dial_for(Lane::Raft)).map_err(Failure::unreachable)?;
+    /// Opens a connection, and sends a large message over it.
+    ///
+    /// A missing response alone proves nothing, because the member may have paused or stopped. So
+    /// the message counts as lost only if a later, small one has overtaken it by `patience`.
+    async fn try_connection(
+        &self,
+        target: NodeId,
+        peer: &str,
+        patience: Duration,
+    ) -> Result<(), Failure> {
+        let mut rpc = self.open_connection(target, peer).await?;
+
+        let arrived = async {
+            if rpc.probe(self.echo_request(target, LARGE_MESSAGE_BYTES)).await.is_err() {
+                pending::<()>().await;
+            }
+        };
+        let overtaken = async {
+            sleep(patience).await;
+            self.open_connection(target, peer).await?;
+            sleep(patience).await;
+            let why = "large messages are lost; check the MTU".into();
+            Err(Failure { outcome: Outcome::LargeMessageLost, why })
+        };
+        tokio::select! {
+            biased;
+            () = arrived => Ok(()),
+            failure = overtaken => failure,
+        }
+    }
+
+    fn echo_request(&self, target: NodeId, bytes: usize) -> proto::ProbeRequest {
         let header = Some(self.identities.header(target));
-        let request = proto::ProbeRequest { header, ..Default::default() };
-        let Err(status) = Rpc::new(channel).probe(request).await else { return Ok(()) };
+        proto::ProbeRequest { header, echo: Some(vec![0; bytes].into()), ..Default::default() }
+    }
+
+    /// Connects as Raft does, and sends a small probe, for which the member checks this node's
+    /// identity.
+    async fn open_connection(&self, target: NodeId, peer: &str) -> Result<Rpc<Channel>, Failure> {
+        let channel = connect(peer, &self.dial_for(Lane::Raft)).map_err(Failure::unreachable)?;
+        let mut rpc = Rpc::new(channel);
+        let Err(status) = rpc.probe(self.echo_request(target, 0)).await else { return Ok(rpc) };
 
         if nobody_listens(&status) {
             return Err(Failure::unreachable("connection refused"));

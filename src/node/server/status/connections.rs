@@ -42,7 +42,8 @@ impl Connections {
     /// Whether any member has a sign that this one runs.
     pub fn is_running(&self, id: NodeId) -> bool {
         let shows_life = |attempt: &ConnectionAttempt| {
-            attempt.is_calling || attempt.outcome() == Outcome::Connected
+            attempt.is_calling
+                || matches!(attempt.outcome(), Outcome::Connected | Outcome::LargeMessageLost)
         };
         self.0.contains_key(&id) || self.attempts_to(id).any(shows_life)
     }
@@ -96,6 +97,24 @@ impl Connections {
         let holders = self.refusals().map(|refusal| refusal.holder).unique();
         let silent_holder = holders.filter(|id| !self.0.contains_key(id)).exactly_one().ok();
         Some(Problem::CertificatesRefused { refused: refused.collect(), silent_holder })
+    }
+
+    /// The pairs of members between which a large message was lost, each with the lower id first.
+    fn links_without_large_messages(&self) -> BTreeSet<[NodeId; 2]> {
+        let lost =
+            self.attempts().filter(|(_, tried)| tried.outcome() == Outcome::LargeMessageLost);
+        lost.map(|(caller, tried)| [caller.min(tried.target), caller.max(tried.target)]).collect()
+    }
+
+    pub fn loses_large_messages(&self, id: NodeId) -> bool {
+        self.links_without_large_messages().iter().any(|link| link.contains(&id))
+    }
+
+    pub fn large_message_problem(&self) -> Option<Problem> {
+        let links = self.links_without_large_messages();
+        let is_on_all = |id: &NodeId| links.iter().all(|link| link.contains(id));
+        let common = links.first()?.iter().copied().filter(is_on_all).exactly_one().ok();
+        Some(Problem::LargeMessagesLost { links, common })
     }
 
     /// Describes the failed attempts to running members that no certificate explains.

@@ -29,6 +29,7 @@ impl Survey<'_> {
             .iter()
             .any(|(member, answer)| answer.is_none() && self.as_down(member).is_some());
         problems.extend(self.connections.link_problem(is_any_down));
+        problems.extend(self.connections.large_message_problem());
         problems.extend(self.space_problems());
 
         for &(member, answer) in &self.members {
@@ -107,6 +108,7 @@ impl Survey<'_> {
     fn problems_of_running(&self, member: &v1::Member, own: &peer::ProbeResponse) -> Vec<Problem> {
         let v1::Member { id, lag, .. } = member;
         let is_cut_off = self.connections.has_certificate_conflict(*id)
+            || self.connections.loses_large_messages(*id)
             || self.connections.reason(*id, Outcome::Unreachable).is_some();
         if !own.local_problem_details.is_empty() || is_cut_off {
             let mut problems = own.local_problem_details.clone();
@@ -226,6 +228,18 @@ mod tests {
             let problem = Scene { failures, silent, ..Scene::default() }.only_problem();
             let Problem::LinksBlocked(links) = problem else { panic!("{problem:?}") };
             assert_eq!(links.iter().map(|link| (link.caller, link.target)).collect_vec(), [(1, 3)]);
+        }
+    }
+
+    #[test]
+    fn wrong_mtu_is_one_problem_of_the_member_on_all_its_links() {
+        let lost = |(caller, target)| (caller, target, Outcome::LargeMessageLost);
+        for silent in [None, Some(3)] {
+            let failures = [(1, 3), (2, 3), (3, 1), (3, 2)].map(lost).into();
+            assert_eq!(
+                Scene { failures, silent, ..Scene::default() }.only_problem(),
+                Problem::LargeMessagesLost { links: [[1, 3], [2, 3]].into(), common: Some(3) }
+            );
         }
     }
 

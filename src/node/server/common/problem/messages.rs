@@ -207,9 +207,22 @@ impl From<Problem> for v1::Problem {
                 Kind::LinkBlocked,
                 links.first().and_then(|link| of_member(link.caller)),
                 listed(&links),
-                "These members are running, so check their load, and the firewalls and routes \
-                 between them.",
+                "These members are running, so check their load, and the firewalls, routes and \
+                 MTU between them.",
             ),
+            // The text is short, because it may have to pass such a link.
+            Problem::LargeMessagesLost { links, common } => {
+                let links = links.iter().map(|[a, b]| format!("{a} and {b}")).collect_vec();
+                message(
+                    Kind::LargeMessagesLost,
+                    common.and_then(of_member),
+                    format!("only small messages arrive between members {}", listed(&links)),
+                    match common {
+                        Some(member) => format!("Check the MTU of member {member}."),
+                        None => "Check the MTU between them.".into(),
+                    },
+                )
+            }
             Problem::CertificatesRefused { refused, silent_holder } => {
                 refused_certificates(&refused, silent_holder)
             }

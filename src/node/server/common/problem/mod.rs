@@ -105,6 +105,11 @@ pub(crate) enum Problem {
         reported: Progress,
     },
     LinksBlocked(Vec<BlockedLink>),
+    /// The member `common` is the only one that all these links have.
+    LargeMessagesLost {
+        links: BTreeSet<[NodeId; 2]>,
+        common: Option<NodeId>,
+    },
     /// The member `silent_holder` is the only one that has a refused certificate and does not
     /// respond.
     CertificatesRefused {
