@@ -190,6 +190,7 @@ impl Router {
             arrived,
             deadline,
             outcome: Outcome::Abandoned,
+            processor: self.services.api.node().processor_time().clone(),
         };
 
         let run = pin!(async move {

@@ -3,6 +3,9 @@
 //! The message is a warning if the request was slow or abandoned, or if its outcome is unknown.
 //! Otherwise it has the level debug, and nothing is formatted by default.
 //!
+//! A node that lacks processor time spends it in any stage, which then points to the network or the
+//! disk. So the message also has the time that this node ran late, and the members that do.
+//!
 //! The logger limits the rate of each log statement. Each kind of warning has its own statement, so
 //! thousands of slow keepalives cannot hide a write with an unknown outcome. The field `caller`
 //! selects a budget within that limit, so one caller cannot hide the requests of another.
@@ -11,10 +14,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use portwarden_listener::connections::Caller;
 use portwarden_proto::{methods, ms};
-use portwarden_server::Deadline;
 use portwarden_server::request_trace::{RequestTrace, Stage};
+use portwarden_server::{Deadline, ProcessorTime};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 use tracing::Level;
@@ -47,6 +51,7 @@ pub(super) struct RequestLog {
     pub arrived: Instant,
     pub deadline: Deadline,
     pub outcome: Outcome,
+    pub processor: ProcessorTime,
 }
 
 pub(super) enum Source {
@@ -112,6 +117,17 @@ impl RequestLog {
         let time_ms = ms(self.trace.time_in(stage));
         (time_ms > 0).then_some(time_ms)
     }
+
+    /// Returns the part of `took` in which this node ran late. It overlaps with the stages.
+    fn late_ms(&self, took: Duration) -> Option<u64> {
+        let late_ms = ms(self.processor.late_within(took));
+        (late_ms > 0).then_some(late_ms)
+    }
+
+    fn members_without_cpu(&self) -> Option<String> {
+        let members = self.processor.starved_members();
+        (!members.is_empty()).then(|| members.iter().join(","))
+    }
 }
 
 impl Drop for RequestLog {
@@ -138,6 +154,8 @@ impl Drop for RequestLog {
                     forwarded,
                     outcome = code_name(outcome),
                     took_ms = ms(took),
+                    late_ms = self.late_ms(took),
+                    members_without_cpu = self.members_without_cpu(),
                     no_leader_ms = self.stage_ms(Stage::NoLeader),
                     forward_ms = self.stage_ms(Stage::Forward),
                     queue_ms = self.stage_ms(Stage::Queue),
@@ -202,6 +220,7 @@ mod tests {
                 arrived,
                 deadline: arrived + Duration::from_millis(timeout_ms),
                 outcome,
+                processor: ProcessorTime::new(1),
             };
             let warning = log.warning(Duration::from_millis(took_ms));
             assert_eq!(warning, expected, "{method:?} after {took_ms} ms");

@@ -61,6 +61,7 @@ pub use self::common::start_error::{BootstrapError, StartError};
 pub use self::common::wall_clock::{backdate_entries, entry_time, wall_clock};
 pub use self::common::{messages, request_trace};
 pub use self::health::digests::DISAGREES_EXIT;
+pub use self::health::processor_time::ProcessorTime;
 pub use self::membership::formation;
 pub use self::node::Node;
 pub use self::requests::certificates::why_refused;

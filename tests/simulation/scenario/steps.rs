@@ -61,6 +61,8 @@ pub enum Step {
     /// Sends SIGSTOP.
     Pause(Vec<String>),
     Resume(Vec<String>),
+    /// Lets this much time pass, in which the node runs only for short moments.
+    Starve(String, humantime::Duration),
 
     /// Cuts the links between these nodes and all other nodes. Clients still reach both sides.
     Partition(Vec<String>),
@@ -190,6 +192,7 @@ impl Scenario {
             }
             Step::Pause(names) => self.set_paused(names, true),
             Step::Resume(names) => self.set_paused(names, false),
+            Step::Starve(name, span) => self.starve(name, **span),
 
             Step::Partition(names) => self.partition(names),
             Step::Cut(name, others) => self.cut(self.slot(name).host, &self.hosts(others)),
@@ -307,6 +310,16 @@ impl Scenario {
     fn set_paused(&mut self, names: &[String], paused: bool) {
         for host in self.hosts(names) {
             self.world.pause(host, paused);
+        }
+    }
+
+    fn starve(&mut self, name: &str, span: Duration) {
+        let (host, until) = (self.slot(name).host, self.world.now() + span);
+        while self.world.now() < until {
+            self.world.pause(host, true);
+            self.run_for(Duration::from_millis(600));
+            self.world.pause(host, false);
+            self.run_for(Duration::from_millis(6));
         }
     }
 

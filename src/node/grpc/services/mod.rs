@@ -163,6 +163,7 @@ impl LocalCalls for Services {
             arrived,
             deadline,
             outcome: Outcome::Abandoned,
+            processor: self.api.node().processor_time().clone(),
         };
         let result = log.trace.clone().scope(self.run_forwarded(handler, request, &context)).await;
         log.finish(result.as_ref().err());

@@ -21,6 +21,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tracing::warn;
 
+use super::processor_time::ProcessorTime;
 use crate::NodeId;
 use crate::common::ticks::ticks;
 use crate::membership::assessor::Assessor;
@@ -45,12 +46,12 @@ impl Reports {
 }
 
 /// Checks the links of this node while Raft runs.
-pub(crate) async fn run(replica: Arc<Replica>, assessor: Arc<Assessor>) {
+pub(crate) async fn run(replica: Arc<Replica>, assessor: Arc<Assessor>, processor: ProcessorTime) {
     let mut every = ticks(CHECK_INTERVAL);
     let mut had_successor = false;
     while replica.runs() {
         every.tick().await;
-        let reports = probe_voters(&replica).await;
+        let reports = probe_voters(&replica, &processor).await;
         let view = MembershipView::of(&replica);
         suspend_without_responses(&replica, &view, &reports);
         // The transfer needs two consecutive rounds, because the reports about a restarted node are
@@ -67,7 +68,7 @@ pub(crate) async fn run(replica: Arc<Replica>, assessor: Arc<Assessor>) {
 }
 
 /// Probes the other voters, and returns their reports together with that of this node.
-async fn probe_voters(replica: &Replica) -> Reports {
+async fn probe_voters(replica: &Replica, processor: &ProcessorTime) -> Reports {
     let network = &replica.network;
     let view = &MembershipView::of(replica);
     let mut silent: BTreeSet<NodeId> = view.voters();
@@ -75,6 +76,7 @@ async fn probe_voters(replica: &Replica) -> Reports {
     let probes = silent.iter().copied().map(|id| async move {
         let address = &view.member(id).ok()?.peer;
         let response = network.check_link(id, address, CHECK_INTERVAL).await?;
+        processor.record(id, &response);
         Some((id, response.cannot_call))
     });
     let mut reports = Reports(join_all(probes).await.into_iter().flatten().collect());

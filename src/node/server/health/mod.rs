@@ -1,5 +1,6 @@
-//! Checks that a node runs on itself and on its peers: disk space and stalls, a failed leader, a
-//! table that differs from the one of the peers, broken links, and replaced clusters that return.
+//! Checks that a node runs on itself and on its peers: disk space and stalls, processor time, a
+//! failed leader, a table that differs from the one of the peers, broken links, and replaced
+//! clusters that return.
 
 pub(crate) mod consistency_check;
 pub(crate) mod digests;
@@ -9,3 +10,4 @@ pub(crate) mod leader_failure;
 pub(crate) mod link_check;
 pub(crate) mod predecessor_check;
 pub(crate) mod predecessors;
+pub(crate) mod processor_time;

@@ -40,6 +40,7 @@ use crate::authority::signing::CertifyError;
 use crate::common::config::NodeConfig;
 use crate::common::outcome::{CallError, Deadline, ForwardError};
 use crate::common::start_error::StartError;
+use crate::health::processor_time::ProcessorTime;
 use crate::history::History;
 use crate::leader::sweeper::{ReportAck, ReportError, Sample};
 use crate::membership::{MemberChange, NotChanged, NotReady, bootstrap, readiness, transfer};
@@ -180,6 +181,11 @@ impl Node {
     /// Returns whether this node serves writes. A learner forwards only reads.
     pub fn accepts_changes(&self) -> bool {
         readiness::check_accepts_writes(&self.parts.replica).is_ok()
+    }
+
+    /// The measurement of how late this node runs.
+    pub fn processor_time(&self) -> &ProcessorTime {
+        &self.parts.processor
     }
 
     /// Returns whether a leader has contacted this node since it started.

@@ -11,6 +11,7 @@ use crate::authority::credentials::Credentials;
 use crate::authority::signing::Authority;
 use crate::common::config::NodeConfig;
 use crate::health::predecessors::Predecessors;
+use crate::health::processor_time::ProcessorTime;
 use crate::leader::sweeper::Sweeper;
 use crate::leader::timer_queue::Timers;
 use crate::leader::timers::Expirer;
@@ -49,6 +50,7 @@ pub(super) struct Parts {
     pub sweeper: Arc<Sweeper>,
 
     pub predecessors: Arc<Predecessors>,
+    pub processor: ProcessorTime,
     pub own_state: Arc<OwnState>,
     pub status: StatusReporter,
 }
@@ -120,6 +122,7 @@ impl Parts {
 
         // The health and the status.
         let predecessors = Arc::new(Predecessors::default());
+        let processor = ProcessorTime::new(replica.id());
         let own_state = Arc::new(OwnState {
             replica: replica.clone(),
             history: history.clone(),
@@ -130,6 +133,7 @@ impl Parts {
             samples: samples.clone(),
             digests: observers.digests.clone(),
             predecessors: predecessors.clone(),
+            processor: processor.clone(),
             tls: tls.clone(),
         });
         let status = StatusReporter {
@@ -160,6 +164,7 @@ impl Parts {
             expirer,
             sweeper,
             predecessors,
+            processor,
             own_state,
             status,
         }

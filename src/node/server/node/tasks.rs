@@ -23,7 +23,7 @@ use crate::status::telemetry::{self, ApplyMetrics};
 
 /// Spawns the tasks that every node runs.
 pub(super) fn spawn_required(parts: &Parts, log: LogStore, follower_rounds: Rounds) {
-    let Parts { config, replica, writer, membership, predecessors, status, .. } = parts;
+    let Parts { config, replica, writer, membership, predecessors, processor, status, .. } = parts;
     let TableObservers { applied, backlog, hub, timers, .. } = &parts.observers;
 
     spawn_critical("the watch hub", run_hub(hub.clone(), replica.network.clone()));
@@ -35,6 +35,7 @@ pub(super) fn spawn_required(parts: &Parts, log: LogStore, follower_rounds: Roun
         "the disk stall check",
         disk_stall::run(replica.clone(), membership.assessor().clone(), log.clone()),
     );
+    spawn_critical("the processor time check", processor.clone().run(replica.clone()));
     spawn_critical(
         "table statistics",
         telemetry::report_table_stats(replica.clone(), status.stats.clone()),
@@ -46,7 +47,7 @@ pub(super) fn spawn_required(parts: &Parts, log: LogStore, follower_rounds: Roun
     spawn_critical("the leader failure check", leader_failure::watch(replica.clone()));
     spawn_critical(
         "the link check",
-        link_check::run(replica.clone(), membership.assessor().clone()),
+        link_check::run(replica.clone(), membership.assessor().clone(), processor.clone()),
     );
     spawn_critical(
         "the predecessor check",

@@ -117,18 +117,21 @@ impl Connections {
         Some(Problem::LargeMessagesLost { links, common })
     }
 
-    /// Describes the failed attempts to running members that no certificate explains.
+    /// Describes the failed attempts to running members that neither a certificate nor a `starved`
+    /// member explains.
     ///
     /// While a member is down, the attempts have little time. A failure then counts only if the
     /// open connection fails too.
-    pub fn link_problem(&self, is_any_down: bool) -> Option<Problem> {
+    pub fn link_problem(&self, is_any_down: bool, starved: &BTreeSet<NodeId>) -> Option<Problem> {
         let refused = self.refusals().map(|refusal| BTreeSet::from([refusal.by, refusal.holder]));
         let refused: BTreeSet<_> = refused.collect();
         let blocked = self.attempts().filter(|(caller, attempt)| {
+            let link = BTreeSet::from([*caller, attempt.target]);
             attempt.outcome() == Outcome::Unreachable
                 && (!is_any_down || attempt.silent_for_ms > 0)
                 && self.is_running(attempt.target)
-                && !refused.contains(&BTreeSet::from([*caller, attempt.target]))
+                && !refused.contains(&link)
+                && starved.is_disjoint(&link)
         });
 
         let links = blocked.map(|(caller, ConnectionAttempt { target, peer, why, .. })| {

@@ -3,8 +3,13 @@
 //! For example, a member whose disk hangs also accepts no log entries, and falls behind. The status
 //! names only the disk.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
 use portwarden_proto::peer::connection_attempt::Outcome;
+use portwarden_proto::v1::problem::Kind;
 use portwarden_proto::{peer, v1};
+use portwarden_raft::NodeId;
 
 use super::connections::Connections;
 use super::lag::LAG_PROBLEM_ENTRIES;
@@ -12,12 +17,18 @@ use super::machines::{DownMember, Machines};
 use crate::common::problem::{LostWorker, LowDisk, MissingEvidence, Problem, not_replaced_because};
 use crate::membership::report::{Report, Role};
 
+/// A member that lacks processor time misses many probes. It counts as unreachable only once it has
+/// missed all of them for this time.
+const STARVED_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The evidence about the members.
 pub(super) struct Survey<'a> {
     /// Each member, with its response to the probe.
     pub members: Vec<(&'a v1::Member, Option<&'a Report>)>,
     pub of_leader: Option<&'a peer::ProbeResponse>,
     pub connections: &'a Connections,
+    /// The recent reports of members that lack processor time, and so may not respond now.
+    pub starved: BTreeMap<NodeId, v1::Problem>,
 }
 
 impl Survey<'_> {
@@ -28,7 +39,7 @@ impl Survey<'_> {
             .members
             .iter()
             .any(|(member, answer)| answer.is_none() && self.as_down(member).is_some());
-        problems.extend(self.connections.link_problem(is_any_down));
+        problems.extend(self.connections.link_problem(is_any_down, &self.starved_members()));
         problems.extend(self.connections.large_message_problem());
         problems.extend(self.space_problems());
 
@@ -40,11 +51,29 @@ impl Survey<'_> {
                 problems.push(Problem::MemberOfOtherCluster { member: member.id, peer, why });
             } else if let Some(answer) = answer {
                 problems.extend(self.problems_of_running(member, &answer.details));
-            } else if let Some(down) = self.as_down(member) {
-                problems.push(machines.member_problem(&down, lost));
+            } else {
+                let report = self.starved.get(&member.id);
+                let down = self.as_down(member);
+                match down.filter(|down| report.is_none() || down.silent_for >= STARVED_TIMEOUT) {
+                    Some(down) => problems.push(machines.member_problem(&down, lost)),
+                    None => problems.extend(report.cloned().map(Problem::Reported)),
+                }
             }
         }
         problems
+    }
+
+    /// Returns the members that lack processor time, by their response or else by a recent report.
+    fn starved_members(&self) -> BTreeSet<NodeId> {
+        let is_starved = |id, answer: Option<&Report>| match answer {
+            Some(answer) => {
+                let mut problems = answer.details.local_problem_details.iter();
+                problems.any(|problem| problem.kind() == Kind::MemberLacksCpu)
+            }
+            None => self.starved.contains_key(&id),
+        };
+        let starved = self.members.iter().filter(|(member, answer)| is_starved(member.id, *answer));
+        starved.map(|(member, _)| member.id).collect()
     }
 
     /// Whether some members do not respond, and certificates are the reason for all of them.
@@ -135,8 +164,6 @@ impl Survey<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use itertools::Itertools as _;
     use portwarden_table::make::{self, ORIGIN};
     use portwarden_table::{State, WorkerSpec, apply};
@@ -152,6 +179,7 @@ mod tests {
         silent: Option<u64>,
         without_check: Option<u64>,
         is_worker_lost: bool,
+        starved: BTreeMap<NodeId, v1::Problem>,
     }
 
     impl Scene {
@@ -198,6 +226,7 @@ mod tests {
                 members: members.iter().map(|member| (member, answer_of(member.id))).collect(),
                 of_leader: Some(&report.details),
                 connections: &Connections(checked.map(|id| (id, self.check_of(id))).collect()),
+                starved: self.starved.clone(),
             };
 
             let machines = Machines { state: &state, members: &members, has_leader: true };
@@ -229,6 +258,16 @@ mod tests {
             let Problem::LinksBlocked(links) = problem else { panic!("{problem:?}") };
             assert_eq!(links.iter().map(|link| (link.caller, link.target)).collect_vec(), [(1, 3)]);
         }
+    }
+
+    #[test]
+    fn lack_of_processor_time_is_not_blamed_on_firewalls() {
+        let window = Duration::from_secs(10);
+        let report = v1::Problem::from(Problem::LacksCpu { member: 3, late_percent: 90, window });
+        let (failures, starved) =
+            (vec![(1, 3, Outcome::Unreachable)], [(3, report.clone())].into());
+        let scene = Scene { failures, silent: Some(3), starved, ..Scene::default() };
+        assert_eq!(scene.only_problem(), Problem::Reported(report));
     }
 
     #[test]

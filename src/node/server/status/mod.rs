@@ -90,6 +90,7 @@ impl StatusReporter {
             members: members.iter().zip(answers.iter().map(|a| a.2.as_ref())).collect(),
             of_leader,
             connections: &connections,
+            starved: self.own_state.processor.problems(),
         };
         let machines =
             Machines { state: &table.state, members: &members, has_leader: leader.is_some() };

@@ -12,6 +12,7 @@ use crate::common::problem::Problem;
 use crate::health::digests::{self, Digests};
 use crate::health::disk_stall;
 use crate::health::predecessors::Predecessors;
+use crate::health::processor_time::ProcessorTime;
 use crate::history::History;
 use crate::leader::sweeper::samples::Samples;
 use crate::membership::Membership;
@@ -31,6 +32,7 @@ pub(crate) struct OwnState {
     pub samples: Samples,
     pub digests: Digests,
     pub predecessors: Arc<Predecessors>,
+    pub processor: ProcessorTime,
     pub tls: Option<ServerTls>,
 }
 
@@ -102,6 +104,7 @@ impl OwnState {
     /// Describes the problems that no other member can detect.
     fn local_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::from_iter(self.second_cluster_problem());
+        problems.extend(self.processor.own_problem());
         problems.extend(disk_stall::problem(&self.replica));
         problems.extend(self.membership.rollback_check().suspicion());
         problems.extend(self.predecessors.problems(self.replica.id()));

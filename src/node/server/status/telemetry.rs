@@ -197,6 +197,7 @@ fn describe_gauges() {
             "portwarden_checkpoint_revision",
             "Last revision at which the table agreed with the other replicas",
         ),
+        ("portwarden_late_ratio", "Share of the last 10 s in which the node lacked a processor"),
         ("portwarden_low_space", "1 if the free disk space is below --low-space"),
         ("portwarden_disk_free_bytes", "Free space on the file system of the data directory"),
     ] {

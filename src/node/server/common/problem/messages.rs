@@ -249,6 +249,16 @@ impl From<Problem> for v1::Problem {
                      {member}`, and add another node."
                 ),
             ),
+            Problem::LacksCpu { member, late_percent, window } => message(
+                Kind::MemberLacksCpu,
+                of_member(member),
+                format!(
+                    "member {member} lacks processor time: it ran late for {late_percent} % of \
+                     {} s",
+                    window.as_secs()
+                ),
+                "Check the load and the swapping of its machine, and the CPU limit of its cgroup.",
+            ),
             Problem::DiskLow(disk) => {
                 message(Kind::DiskLow, of_member(disk.member), disk.to_string(), FREE_SPACE)
             }

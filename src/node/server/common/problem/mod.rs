@@ -126,6 +126,12 @@ pub(crate) enum Problem {
         path: Option<PathBuf>,
         waited: Duration,
     },
+    /// The member has run late for this share of the last `window`.
+    LacksCpu {
+        member: NodeId,
+        late_percent: u32,
+        window: Duration,
+    },
     DiskLow(LowDisk),
     AllocationsRefused {
         low: Vec<LowDisk>,
