@@ -397,7 +397,8 @@ impl Peer for PeerService {
         } else if let Some(echo) = message.echo {
             proto::ProbeResponse { echo, ..Default::default() }
         } else {
-            self.hooks.probe(message).await
+            let differing = message.differing.filter(|_| is_sender);
+            self.hooks.probe(proto::ProbeRequest { differing, ..message }).await
         };
         let answer = proto::ProbeResponse {
             session,

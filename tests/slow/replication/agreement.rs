@@ -5,6 +5,7 @@ use std::process::Command;
 
 use portwarden_runner::cli::binary;
 use portwarden_runner::cluster::Cluster;
+use portwarden_runner::problems::{self, Kind};
 use portwarden_runner::wait::wait_for;
 
 /// Starts one replica with a bug that makes the result of a command depend on the process. The
@@ -41,6 +42,11 @@ fn replica_with_bug_exits(choose: impl Fn(usize) -> usize) {
     let words: Vec<_> = line.split([' ', ',', ';']).collect();
     let digests: Vec<_> = words.iter().copied().filter(hex).collect();
     assert!(digests.len() == 2 && digests[0] != digests[1], "{line}");
+
+    wait_for("the status to name the cause", || {
+        let status = cluster.cli(&["status", "-o", "json"]).ok();
+        problems::member_has(&status, id, Kind::MemberTableDiffers).then_some(())
+    });
 
     // The other two continue, and still agree.
     let others: Vec<_> = (0..3).filter(|at| *at != differing).collect();

@@ -5,8 +5,8 @@
 //! 1. The leader writes `Checkpoint::Take` to the log.
 //! 2. Every replica that applies this entry computes the digest of its table at that point. It
 //!    works on a copy of the table, in a background thread, so that `apply` does not wait.
-//! 3. The leader collects the digests of the voters, and writes the one of the majority to the log
-//!    as `Checkpoint::Compare`. Without a majority in time, it uses its own.
+//! 3. The leader collects the digests of the members, and writes the one of the majority of the
+//!    voters to the log as `Checkpoint::Compare`. Without a majority in time, it uses its own.
 //! 4. A replica with another digest for the same point logs both digests and exits at once. This
 //!    may be the leader itself.
 //!
@@ -21,6 +21,7 @@
 //! - A replica that exits leaves a marker file in its data directory. From its next start until it
 //!   agrees again, the metric `portwarden_replica_differed` is 1. The leader also reports replicas
 //!   that differ. For that, it waits a while for the remaining digests after it has a majority.
+//!   It informs all members before step 4, so that each can name the cause in its status.
 //! - There is no check while the table does not change, or while allocations are refused for lack
 //!   of disk space. After a check, the leader pauses ten times as long as its own digest took.
 
@@ -133,65 +134,75 @@ impl ConsistencyCheck {
 
         let wait = MAJORITY_TIMEOUT.max(hashing * REST_FACTOR);
         let extra_wait = STRAGGLER_TIMEOUT.max(hashing);
-        let Taken { at: (entry, command), revision, digest } =
-            self.collect_digests(own, wait, extra_wait).await;
+        let (expected, digests) = self.collect_digests(own, wait, extra_wait).await;
+        self.report_differences(&digests, expected).await;
+
+        let Taken { at: (entry, command), revision, digest } = expected;
         propose(Checkpoint::Compare { entry, command, revision, digest }).await?;
         Ok(hashing)
     }
 
-    /// Collects the digests of the voters for the point of `own`. Returns the one of the majority,
-    /// or `own` if there is no majority within `wait`. Once there is a majority, it waits up to
-    /// `extra_wait` for the other voters, to report those that differ.
-    async fn collect_digests(&self, own: Taken, wait: Duration, extra_wait: Duration) -> Taken {
+    /// Collects the digests of the members for the point of `own`. Returns them after the one of
+    /// the majority of the voters, which is `own` if there is no majority within `wait`. Once there
+    /// is a majority, it waits up to `extra_wait` for the other members that respond or vote.
+    async fn collect_digests(
+        &self,
+        own: Taken,
+        wait: Duration,
+        extra_wait: Duration,
+    ) -> (Taken, BTreeMap<NodeId, Taken>) {
         let mut deadline = Instant::now() + wait;
         // The digests are kept across rounds of probes, because a node that has responded may be
         // unreachable later.
-        let mut votes = BTreeMap::from([(self.replica.id(), own)]);
+        let mut digests = BTreeMap::from([(self.replica.id(), own)]);
         loop {
             let membership = self.replica.metrics().membership_config;
             let voters: Vec<_> = membership.membership().voter_ids().collect();
-            let answers = self.prober.probe_others(PROBE_TIMEOUT).await.into_iter();
-            for (id, answer) in answers.filter(|(id, _)| voters.contains(id)) {
-                let taken = answer.and_then(|answer| from_proto(&answer.details));
-                votes.extend(taken.filter(|taken| taken.at == own.at).map(|taken| (id, taken)));
+            let mut awaited = voters.clone();
+            for (id, answer) in self.prober.probe_others(PROBE_TIMEOUT).await {
+                let Some(answer) = answer else { continue };
+                awaited.push(id);
+                let taken = from_proto(&answer.details).filter(|taken| taken.at == own.at);
+                digests.extend(taken.map(|taken| (id, taken)));
             }
-            votes.retain(|id, _| *id == self.replica.id() || voters.contains(id));
 
+            let mut votes = digests.clone();
+            votes.retain(|id, _| *id == self.replica.id() || voters.contains(id));
             let now = Instant::now();
             let most = majority(&votes, voters.len());
             if most.is_some() {
                 deadline = deadline.min(now + extra_wait);
             }
 
-            let complete = voters.iter().all(|id| votes.contains_key(id));
-            let late = now >= deadline;
-            match most {
-                Some(most) if complete || late => {
-                    report_differences(&votes, most);
-                    return most;
-                }
-                None if late => {
-                    report_differences(&votes, own);
-                    return own;
-                }
-                _ => sleep(CHECK_INTERVAL).await,
+            let is_complete = awaited.iter().all(|id| digests.contains_key(id));
+            if now >= deadline || most.is_some() && is_complete {
+                return (most.unwrap_or(own), digests);
             }
+            sleep(CHECK_INTERVAL).await;
         }
     }
-}
 
-/// Logs and counts each replica whose digest is not the `expected` one.
-fn report_differences(votes: &BTreeMap<NodeId, Taken>, expected: Taken) {
-    for (id, odd) in votes.iter().filter(|(_, taken)| **taken != expected) {
-        counter!("portwarden_replicas_differ_total").increment(1);
-        tracing::error!(
-            node = id,
-            revision = %odd.revision,
-            digest = %odd.digest,
-            cluster_revision = %expected.revision,
-            cluster_digest = %expected.digest,
-            "a replica differs from the others"
-        );
+    /// Logs and counts each replica that lacks the `expected` digest, and informs the members.
+    async fn report_differences(&self, digests: &BTreeMap<NodeId, Taken>, expected: Taken) {
+        for (id, taken) in digests {
+            self.prober.differing.record(*id, *taken != expected);
+            if *taken != expected {
+                counter!("portwarden_replicas_differ_total").increment(1);
+                tracing::error!(
+                    node = id,
+                    revision = %taken.revision,
+                    digest = %taken.digest,
+                    cluster_revision = %expected.revision,
+                    cluster_digest = %expected.digest,
+                    "a replica differs from the others"
+                );
+            }
+        }
+
+        // The regular probes would be too late if this node exits.
+        if digests.values().any(|taken| *taken != expected) {
+            self.prober.probe_others(PROBE_TIMEOUT).await;
+        }
     }
 }
 

@@ -193,9 +193,9 @@ impl Digests {
     fn exit_on_difference(&self, own: &Taken, theirs: &Taken) -> ! {
         let text = format!(
             "node {} does not agree with the cluster: at log entry {} its table has revision {} \
-             and digest {}, but the cluster has revision {} and digest {}; the process exits. If \
-             it exits again after a restart, remove this node and let it join with an empty data \
-             directory under a new id. Please report this: the cause is a bug or faulty memory",
+             and digest {}, but the cluster has revision {} and digest {}; the process exits. \
+             Remove this node, and let it join with another data directory under a new id. Please \
+             report this: the cause is a bug or faulty memory",
             self.0.node, own.at.0, own.revision, own.digest, theirs.revision, theirs.digest
         );
         tracing::error!("{text}");

@@ -12,6 +12,7 @@ use portwarden_proto::{MemberState, ms, peer};
 use portwarden_raft::{Member, NodeId, wire_progress};
 use portwarden_table::FEATURE_LEVEL;
 
+use super::differing::Differing;
 use super::report::Report;
 use super::view::MembershipView;
 use crate::common::config::NodeConfig;
@@ -32,6 +33,7 @@ pub(crate) struct Prober {
     tls: Option<ServerTls>,
     /// The certificate of the commands on this machine, if `portwarden up` has created one.
     client_fingerprint: Option<KeyFingerprint>,
+    pub differing: Differing,
 }
 
 impl Prober {
@@ -42,7 +44,7 @@ impl Prober {
         tls: Option<ServerTls>,
         client_fingerprint: Option<KeyFingerprint>,
     ) -> Prober {
-        Prober { config, replica, space, tls, client_fingerprint }
+        Prober { config, replica, space, tls, client_fingerprint, differing: Differing::default() }
     }
 
     /// Requests the state of a member, or reads it if the member is this node. Returns `None` if
@@ -51,7 +53,10 @@ impl Prober {
         if id == self.replica.id() {
             return Some(self.own_state().into());
         }
-        let request = peer::ProbeRequest { voter: self.replica.id(), ..Default::default() };
+        let ids = Vec::from_iter(self.differing.members());
+        let differing = self.replica.leads().map(|_| peer::MemberIds { ids });
+        let request =
+            peer::ProbeRequest { voter: self.replica.id(), differing, ..Default::default() };
         self.replica.network.probe(id, &member.peer, request, timeout).await.ok().map(Report::from)
     }
 

@@ -29,6 +29,8 @@ pub(super) struct Survey<'a> {
     pub connections: &'a Connections,
     /// The recent reports of members that lack processor time, and so may not respond now.
     pub starved: BTreeMap<NodeId, v1::Problem>,
+    /// The members whose tables differed in their last comparison.
+    pub differing: BTreeSet<NodeId>,
 }
 
 impl Survey<'_> {
@@ -51,6 +53,9 @@ impl Survey<'_> {
                 problems.push(Problem::MemberOfOtherCluster { member: member.id, peer, why });
             } else if let Some(answer) = answer {
                 problems.extend(self.problems_of_running(member, &answer.details));
+            } else if self.differing.contains(&member.id) && self.as_down(member).is_some() {
+                let peer = member.peer_endpoint.clone();
+                problems.push(Problem::TableDiffers { member: member.id, peer });
             } else {
                 let report = self.starved.get(&member.id);
                 let down = self.as_down(member);
@@ -227,6 +232,7 @@ mod tests {
                 of_leader: Some(&report.details),
                 connections: &Connections(checked.map(|id| (id, self.check_of(id))).collect()),
                 starved: self.starved.clone(),
+                differing: BTreeSet::new(),
             };
 
             let machines = Machines { state: &state, members: &members, has_leader: true };

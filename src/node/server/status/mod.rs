@@ -91,6 +91,7 @@ impl StatusReporter {
             of_leader,
             connections: &connections,
             starved: self.own_state.processor.problems(),
+            differing: self.prober.differing.members(),
         };
         let machines =
             Machines { state: &table.state, members: &members, has_leader: leader.is_some() };

@@ -21,7 +21,7 @@ use crate::replica::Replica;
 use crate::requests::Writer;
 use crate::requests::throttle::Throttle;
 
-/// The sources of the response. This type only reads them.
+/// The sources of the response.
 pub(crate) struct OwnState {
     pub replica: Arc<Replica>,
     pub history: Arc<History>,
@@ -38,6 +38,13 @@ pub(crate) struct OwnState {
 
 impl OwnState {
     pub async fn handle_probe(&self, request: peer::ProbeRequest) -> peer::ProbeResponse {
+        let sender = request.header.map(|header| header.from);
+        if let Some(differing) = request.differing
+            && self.replica.metrics().current_leader == sender
+        {
+            self.prober.differing.replace(differing.ids);
+        }
+
         let has_entry = self.replica.leader_has_entry(request.entry).await;
         peer::ProbeResponse { has_entry, ..self.report() }
     }

@@ -153,6 +153,18 @@ impl From<Problem> for v1::Problem {
                 format!("Start it with --join, or run `portwarden member remove {member}`."),
             ),
             Problem::MemberUnreachable(down) => unreachable_member(*down),
+            Problem::TableDiffers { member, peer } => message(
+                Kind::MemberTableDiffers,
+                of_member(member),
+                format!(
+                    "member {member} at {peer} has stopped: its table differed from those of the \
+                     others in its last comparison"
+                ),
+                format!(
+                    "The cause is a bug or faulty memory, so keep its log and its data for a \
+                     report. Run `portwarden member remove {member}`. {REJOIN}"
+                ),
+            ),
             Problem::MemberSilent { member } => message(
                 Kind::MemberNotReplicating,
                 of_member(member),

@@ -76,6 +76,11 @@ pub(crate) enum Problem {
         member: NodeId,
     },
     MemberUnreachable(Box<UnreachableMember>),
+    /// The member is down, and its table differed in its last comparison.
+    TableDiffers {
+        member: NodeId,
+        peer: String,
+    },
     /// The member responds to probes, but not to the leader's heartbeats.
     MemberSilent {
         member: NodeId,
