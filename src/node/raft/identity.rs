@@ -393,7 +393,7 @@ impl Identities {
             why: format!(
                 "node {from} runs at {address} (session {verified}), and another process (session \
                  {calling}) calls as node {from} over a copy of its data directory: stop that one \
-                 and delete the copy; a new node needs its own id and an empty data directory"
+                 permanently; a new node needs its own id and an empty data directory"
             ),
         }
     }

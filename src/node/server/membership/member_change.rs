@@ -74,8 +74,8 @@ pub enum NotChanged {
     IdUsed(NodeId),
     #[error(
         "member {id} has {what} {held}, not {given}: this does not change in place. If the data \
-         directory of this node is a copy, delete it; otherwise remove the member, and join under \
-         a new id"
+         directory of this node is a copy, do not start it; otherwise remove the member, and join \
+         under a new id"
     )]
     OtherAddress { id: NodeId, what: &'static str, held: String, given: String },
     #[error(

@@ -231,8 +231,8 @@ async fn probe_at(
 
 fn still_runs(id: NodeId, address: &str) -> String {
     format!(
-        "node {id} still runs at {address}; stop it there first, or delete this data directory if \
-         it is a copy"
+        "node {id} still runs at {address}; stop it there first, or use another data directory if \
+         this one is a copy"
     )
 }
 

@@ -102,8 +102,7 @@ impl Machine {
         if has_cluster && stored.join.is_none() && options.join.is_some() {
             return Err(conflict(format!(
                 "this machine has bootstrapped a cluster of its own, with its data in {shown}: to \
-                 join another one, delete this directory with all allocations in it, or pass \
-                 another --data-dir"
+                 join another one, pass another --data-dir"
             )));
         }
 
@@ -171,7 +170,7 @@ impl Machine {
             let shown = self.data_dir.display();
             return Err(conflict(format!(
                 "this machine belongs to another cluster than the one that has created the join \
-                 token: to join that one, delete {shown}, or pass another --data-dir"
+                 token: to join that one, pass another --data-dir than {shown}"
             )));
         }
         Ok(())

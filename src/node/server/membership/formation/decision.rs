@@ -125,7 +125,7 @@ pub fn after_accepting(proposal: &Proposal, reports: &Reports) -> Step {
             NodeState::Member(other) if other != id => reasons.push(format!(
                 "{address}: the node is a member of cluster {other}, and this node had agreed to \
                  cluster {id}, which cannot begin any more; this node has no data yet: stop it, \
-                 delete its data directory, and start it again"
+                 and start it with another data directory"
             )),
             NodeState::Accepted(other) if other != id => {
                 reasons.push(format!("{address}: the node has agreed to another cluster, {other}"));

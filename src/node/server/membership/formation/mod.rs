@@ -280,14 +280,15 @@ impl<'a> ClusterFinder<'a> {
         Ok(Report { incarnation: answer.incarnation, certificate, state })
     }
 
-    /// Advice for the operator if the node can never join.
+    /// Advice for the operator if the node cannot join. It concerns only this node: the cluster may
+    /// serve, even if this node reaches no leader.
     fn join_hint(&self) -> String {
         match self.data.node_id() {
-            0 => "the cluster needs a majority for that; only if it has never served, delete the \
-                  data directories of all its nodes"
+            0 => "this node keeps trying; `portwarden status` on a member shows whether the \
+                  cluster has a leader"
                 .into(),
             id => format!(
-                "if member {id} was removed, delete the data directory {}",
+                "if member {id} was removed, start this node with another data directory than {}",
                 self.data.path().display()
             ),
         }

@@ -183,7 +183,7 @@ fn three_nodes_begin_one_cluster_or_say_why_not() {
                 Step::Wait(reasons) => {
                     let text = reasons.join("; ");
                     let says_what_to_do =
-                        ["delete its data directory", "delete their data directories"];
+                        ["with another data directory", "delete their data directories"];
                     let is_clear = says_what_to_do.iter().any(|advice| text.contains(advice));
                     assert!(is_clear, "seed {seed}: {text}");
                 }
