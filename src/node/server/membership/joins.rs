@@ -17,7 +17,7 @@ use super::admission::{self, Readmission};
 use super::member_change::{MEMBERS_MAX, MemberChange, NotChanged, Requester};
 use super::probe::PROBE_TIMEOUT;
 use super::view::{CONTACT_TIMEOUT, MembershipView, POLL_INTERVAL};
-use super::{Membership, bootstrap};
+use super::{Membership, bootstrap, sizing};
 use crate::common::outcome::Deadline;
 use crate::requests::certificates::why_refused;
 
@@ -194,14 +194,37 @@ impl Membership {
         if self.replica.table().state.member_incarnation(id).is_some() {
             return Err(NotChanged::IdUsed(id));
         }
+        self.check_addresses(view, id, &member).await?;
+        self.assessor.roster(view).check_learner_change()?;
+        if self.remove_learners_at(view, &member.peer, deadline).await? {
+            // The addition is decided again, on the new membership.
+            return Err(NotChanged::UnderWay);
+        }
         if view.members().len() >= MEMBERS_MAX {
             return Err(NotChanged::TooMany);
         }
-        self.check_addresses(view, id, &member).await?;
-        self.assessor.roster(view).check_learner_change()?;
 
         info!(id, peer = member.peer, "adding a member");
         self.editor.commit(view, ChangeMembers::AddNodes([(id, member)].into()), deadline).await
+    }
+
+    /// Removes the learners whose address a new node has taken, and returns whether there were any.
+    /// Otherwise a node that loses its disk in a crash loop would fill the membership.
+    async fn remove_learners_at(
+        &self,
+        view: &MembershipView,
+        peer: &str,
+        deadline: Deadline,
+    ) -> Result<bool, NotChanged> {
+        let at_address = self.assessor.roster(view).select(|held| held.peer == peer);
+        let learners = &at_address - &view.voters();
+        if learners.is_empty() {
+            return Ok(false);
+        }
+
+        self.editor.commit(view, ChangeMembers::RemoveNodes(learners.clone()), deadline).await?;
+        learners.into_iter().for_each(sizing::report_removal);
+        Ok(true)
     }
 
     /// Fails if another member has one of the addresses of this one.

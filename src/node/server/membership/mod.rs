@@ -21,7 +21,7 @@
 //! | 3 | An operator runs `member promote`, or the leader needs a voter. | `roster`, `sizing` |
 //! | 4 | A learner takes the vote of a failed voter: after a delay, or at its address. | `sizing` |
 //! | 5 | An operator runs `member remove`, or revokes its certificate. | `roster`, `machines` |
-//! | 6 | The learner is silent, and another member responds at its address. | `sizing` |
+//! | 6 | The learner is silent, and another node responds at its address. | `joins`, `sizing` |
 //!
 //! The first members begin as voters (`bootstrap`, `formation`). The id of a removed member is
 //! never used again. Steps 3 and 4 can happen together, in a joint configuration (`editor`).

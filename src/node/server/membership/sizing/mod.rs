@@ -91,8 +91,7 @@ async fn take(
     failures: &mut Failures,
 ) -> Result<(), NotChanged> {
     let deadline = Instant::now() + AUTOMATIC_CHANGE_TIMEOUT;
-    let [growth, replacement, removal] = KINDS;
-    let count = |kind| counter!("portwarden_automatic_changes_total", "kind" => kind).increment(1);
+    let [growth, replacement, _] = KINDS;
 
     match step {
         Step::Wait | Step::Blocked(_) => {}
@@ -107,8 +106,7 @@ async fn take(
         }
         Step::Remove(id) => {
             editor.commit(view, ChangeMembers::RemoveNodes([*id].into()), deadline).await?;
-            count(removal);
-            info!(id, "removed a member whose node has a new id");
+            report_removal(*id);
         }
         Step::ChangeVoters { added, replaced } => {
             // A spare that has just joined has not reported its free space yet.
@@ -139,6 +137,17 @@ async fn take(
         }
     }
     Ok(())
+}
+
+/// Logs and counts the removal of a learner whose address another node has taken.
+pub(super) fn report_removal(id: NodeId) {
+    let [.., removal] = KINDS;
+    count(removal);
+    info!(id, "removed a member whose node has a new id");
+}
+
+fn count(kind: &'static str) {
+    counter!("portwarden_automatic_changes_total", "kind" => kind).increment(1);
 }
 
 /// Proposes the size from the flags of this node, if the node is one of those that have
