@@ -68,6 +68,8 @@ pub enum Step {
     Partition(Vec<String>),
     /// Cuts the links between the first node and each of the others.
     Cut(String, Vec<String>),
+    /// Lets the links between the first node and each of the others drop large packets.
+    Narrow(String, Vec<String>),
     /// Repairs all links. TCP then needs up to 2 s for its retransmissions.
     HealNetwork,
 
@@ -76,6 +78,8 @@ pub enum Step {
     /// Lets every sync take this long.
     SlowDisk(String, humantime::Duration),
     HealDisk(String),
+    /// Leaves less free space than `--low-space` on these disks.
+    LowDisk(Vec<String>),
     /// Kills a node, and gives it an empty disk. Afterwards, `start` keeps its id, and `join` with
     /// `at` gives it a new one.
     LoseDisk(String),
@@ -196,11 +200,13 @@ impl Scenario {
 
             Step::Partition(names) => self.partition(names),
             Step::Cut(name, others) => self.cut(self.slot(name).host, &self.hosts(others)),
+            Step::Narrow(name, others) => self.narrow(self.slot(name).host, &self.hosts(others)),
             Step::HealNetwork => self.world.net.mend_all(),
 
             Step::HangDisk(name) => self.slot(name).disk.hang(),
             Step::SlowDisk(name, delay) => self.slot(name).disk.set_latency(**delay),
             Step::HealDisk(name) => self.slot(name).disk.set_latency(SYNC_DELAY),
+            Step::LowDisk(names) => names.iter().for_each(|name| self.slot(name).set_low(true)),
             Step::LoseDisk(name) => self.lose_disk(self.index(name)),
 
             Step::Move(name, leave_twin) => self.move_node(name, *leave_twin),
@@ -334,6 +340,13 @@ impl Scenario {
         for other in others {
             self.world.net.cut(host, *other);
             self.world.net.cut(*other, host);
+        }
+    }
+
+    fn narrow(&self, host: HostId, others: &[HostId]) {
+        for other in others {
+            self.world.net.set_narrow(host, *other, true);
+            self.world.net.set_narrow(*other, host, true);
         }
     }
 
