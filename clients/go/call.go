@@ -1,0 +1,171 @@
+package portwarden
+
+// This file runs one call: the same request at one node after the other, until a response, a
+// refusal or the deadline.
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	attemptTimeout = 3 * time.Second
+	retryDelay     = 100 * time.Millisecond
+	// shortestAttempt is the time that a retry needs. If the deadline cut it short, it would turn
+	// "not done" into "outcome unknown".
+	shortestAttempt = 250 * time.Millisecond
+)
+
+// effect decides what follows from an attempt with an unknown outcome.
+type effect int
+
+const (
+	// A read leaves nothing behind that matters to its caller.
+	read effect = iota
+	// An idempotent write can be retried.
+	idempotent
+	// A fenced write is idempotent by its fencing token. A stale token also stops earlier attempts.
+	fenced
+	// A write that is sent once could take effect twice.
+	once
+)
+
+// Call calls any unary method of docs/reference/api.md, such as "Workers/List".
+//
+// The request and the response are values for [encoding/json]. The response can be nil. Its 64-bit
+// numbers are JSON strings, so their fields need the option `,string`.
+//
+// Call retries the request unchanged, unless it is a batch or has the field `force`. It chooses no
+// uids and withdraws nothing, so use [Client.Allocate] and [Client.Ensure] for claims.
+func (c *Client) Call(ctx context.Context, method string, request, response any) error {
+	body, err := json.Marshal(request)
+	if err != nil {
+		return invalid("cannot encode the request for %s: %v", method, err)
+	}
+	var fields map[string]json.RawMessage
+	if json.Unmarshal(body, &fields) != nil || fields == nil {
+		return invalid("the request for %s must be a JSON object, such as struct{}{}", method)
+	}
+
+	_, hasForce := fields["force"]
+	effect := effectOf(method, hasForce)
+	text, _, err := call[json.RawMessage](ctx, c, method, effect, fields)
+	if err != nil || response == nil {
+		return err
+	}
+	if err := json.Unmarshal(text, response); err != nil {
+		return fmt.Errorf("portwarden: %s has succeeded, but its response does not fit %T: %w", method, response, err)
+	}
+	return nil
+}
+
+func effectOf(method string, hasForce bool) effect {
+	_, verb, _ := strings.Cut(method, "/")
+	switch {
+	case hasForce || verb == "Batch":
+		return once
+	case strings.HasPrefix(verb, "List"), slices.Contains([]string{"Get", "Explain", "Await", "Sum", "Status"}, verb):
+		return read
+	default:
+		return idempotent
+	}
+}
+
+// call makes all attempts of a call. With `inDoubt`, one of them has had an unknown outcome, and
+// may still be in flight.
+func call[T any](ctx context.Context, c *Client, method string, effect effect, request any) (response T, inDoubt bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+
+	body, err := json.Marshal(request)
+	if err != nil {
+		return response, false, invalid("cannot encode the request for %s: %v", method, err)
+	}
+
+	// Each endpoint keeps only its last error.
+	causes := make([]error, len(c.endpoints))
+	var last *failure
+	for index := c.preferred.Load(); ctx.Err() == nil; {
+		node := c.endpoints[index]
+		if response, last = attempt[T](ctx, c, node, method, body); last == nil {
+			return response, inDoubt, nil
+		}
+
+		causes[index] = fmt.Errorf("%s: %w", node.name, last.cause)
+		last.status.hasToken = effect == fenced
+		inDoubt = inDoubt || (last.outcome == unknown && effect != read)
+		if last.outcome == refused {
+			break
+		}
+
+		// Later calls avoid this node too, even if their deadlines allow only one attempt.
+		next := (index + 1) % int64(len(c.endpoints))
+		c.preferred.CompareAndSwap(index, next)
+		index = next
+
+		if (inDoubt && effect == once) || !waitToRetry(ctx, last.retryDelay) {
+			break
+		}
+	}
+	return response, inDoubt, callError(last, inDoubt, errors.Join(append(causes, ctx.Err())...))
+}
+
+func attempt[T any](ctx context.Context, c *Client, node *endpoint, method string, body []byte) (T, *failure) {
+	var response, none T
+	text, failed := c.post(ctx, node, method, body)
+	if failed != nil {
+		return none, failed
+	}
+	if err := json.Unmarshal(text, &response); err != nil {
+		return none, &failure{outcome: unknown, cause: fmt.Errorf("cannot use the response: %w", err)}
+	}
+	return response, nil
+}
+
+// waitToRetry pauses before the next attempt, and returns false if there is no time for one.
+func waitToRetry(ctx context.Context, requested time.Duration) bool {
+	// The random part keeps the retries of many clients apart.
+	pause := cmp.Or(requested, retryDelay) + rand.N(retryDelay)
+	if deadline, _ := ctx.Deadline(); time.Until(deadline) < pause+shortestAttempt {
+		return false
+	}
+	return sleep(ctx, pause)
+}
+
+// sleep returns false if the context ends first.
+func sleep(ctx context.Context, duration time.Duration) bool {
+	timer := time.NewTimer(duration)
+	defer timer.Stop()
+
+	select {
+	case <-timer.C:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// callError returns the error of a call. `last` is its last attempt, or nil if it has made none.
+func callError(last *failure, inDoubt bool, causes error) error {
+	if last != nil && (last.outcome == refused || last.status.Is(ErrNoCapacity)) {
+		// Most refusals say nothing about an earlier attempt, which can still arrive and succeed.
+		status := &last.status
+		stopsAllAttempts := status.Is(ErrInvalid) || status.Reason == "UID_EXPIRED" ||
+			(status.hasToken && status.Is(ErrStaleToken))
+		if !inDoubt || stopsAllAttempts {
+			return status
+		}
+	}
+
+	if inDoubt {
+		return fmt.Errorf("%w: %w", ErrOutcomeUnknown, causes)
+	}
+	return fmt.Errorf("%w: %w", ErrUnavailable, causes)
+}

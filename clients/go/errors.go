@@ -1,0 +1,184 @@
+package portwarden
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+)
+
+// These errors are no refusals. Test for them with [errors.Is].
+var (
+	// ErrUnavailable means that no node has served the request, and that nothing was changed.
+	ErrUnavailable = errors.New("portwarden: cluster unavailable")
+	// ErrOutcomeUnknown means that the change may or may not have been made.
+	ErrOutcomeUnknown = errors.New("portwarden: outcome unknown")
+	// ErrOldNode accompanies one of the errors above if a response lacks a fact of an allocation.
+	ErrOldNode = errors.New("this client needs nodes of 0.8.0 or later; upgrade all nodes")
+	// ErrLeaseLost means that a [Lease] has ended, or may have ended.
+	ErrLeaseLost = errors.New("portwarden: lease lost")
+)
+
+// These errors match the common kinds of an [*Error] in [errors.Is].
+var (
+	// ErrNoCapacity means that the claim does not fit now, or exceeds a quota.
+	ErrNoCapacity = errors.New("portwarden: no capacity")
+	// ErrNameTaken means that another request has the name or the slot.
+	ErrNameTaken = errors.New("portwarden: name taken")
+	// ErrStaleToken means that the allocation has ended, or has another holder. Stop its instance,
+	// unless the reason is TAKEN_OVER.
+	ErrStaleToken = errors.New("portwarden: stale fencing token")
+	// ErrNotFound means that an allocation, a worker or a lease does not exist.
+	ErrNotFound = errors.New("portwarden: not found")
+	// ErrDenied means that the credentials are missing, or do not allow the request.
+	ErrDenied = errors.New("portwarden: permission denied")
+	// ErrInvalid means that a field of the request is outside its limits.
+	ErrInvalid = errors.New("portwarden: invalid request")
+)
+
+// Error is a refusal by the cluster. The request has changed nothing.
+//
+// docs/reference/api.md lists the reasons, their metadata and the preconditions.
+type Error struct {
+	// Code is the gRPC code in lower case, such as "already_exists".
+	Code string
+	// Message is for people. Its wording can change.
+	Message string
+	// Reason is a value such as "NAME_TAKEN", or empty if the code says everything.
+	Reason   string
+	Metadata map[string]string
+	// Preconditions lists the failed ones, such as "WORKER_NOT_READY".
+	Preconditions []string
+
+	// resourceType is the kind of the object that is missing or taken.
+	resourceType string
+	// hasToken is true if the request had a fencing token.
+	hasToken bool
+}
+
+func (e *Error) Error() string {
+	return "portwarden: " + e.Message
+}
+
+// Is reports whether the refusal is of a kind such as [ErrNoCapacity].
+func (e *Error) Is(kind error) bool {
+	switch kind {
+	case ErrNoCapacity:
+		return slices.Contains([]string{"CAPACITY", "PORTS_CLOSING", "LOW_SPACE"}, e.Reason)
+	case ErrNameTaken:
+		return e.Reason == "NAME_TAKEN"
+	case ErrStaleToken:
+		hasEnded := e.hasToken && e.Code == "not_found" && e.resourceType == "allocation"
+		return hasEnded || slices.Contains(e.Preconditions, "TOKEN")
+	case ErrNotFound:
+		return e.Code == "not_found"
+	case ErrDenied:
+		return e.Code == "permission_denied" || e.Code == "unauthenticated"
+	case ErrInvalid:
+		return e.Code == "invalid_argument"
+	}
+	return false
+}
+
+// invalid returns a refusal that the client finds itself.
+func invalid(format string, values ...any) *Error {
+	return &Error{Code: "invalid_argument", Message: fmt.Sprintf(format, values...)}
+}
+
+// refusal returns the refusal in an error, or nil.
+func refusal(err error) *Error {
+	var refused *Error
+	errors.As(err, &refused)
+	return refused
+}
+
+func hasReason(err error, reason string) bool {
+	refused := refusal(err)
+	return refused != nil && refused.Reason == reason
+}
+
+// outcome is the effect of a failed attempt on the cluster.
+type outcome int
+
+const (
+	// unknown attempts may have made the change, or may still make it.
+	unknown outcome = iota
+	// notDone attempts have changed nothing, and a retry can succeed.
+	notDone
+	// refused attempts have changed nothing, and end the call.
+	refused
+)
+
+// failure describes one failed attempt.
+type failure struct {
+	outcome outcome
+	cause   error
+	// status is the error that the node has sent, if any.
+	status Error
+	// retryDelay is the pause that the node has requested, if any.
+	retryDelay time.Duration
+}
+
+// classify reads an error response, by the table of docs/guides/grpc.md.
+func classify(httpStatus int, body []byte) *failure {
+	var response struct {
+		Code, Message string
+		Details       []struct {
+			Type  string
+			Debug struct {
+				Domain, Reason, RetryDelay, ResourceType string
+				Metadata                                 map[string]string
+				Violations                               []struct{ Type string }
+			}
+		}
+	}
+	if json.Unmarshal(body, &response) != nil || response.Code == "" {
+		return &failure{outcome: unknown, cause: fmt.Errorf("HTTP status %d without an error of a node", httpStatus)}
+	}
+
+	status := Error{Code: response.Code, Message: response.Message}
+	var retryDelay time.Duration
+	for _, detail := range response.Details {
+		switch detail.Type {
+		case "google.rpc.ErrorInfo":
+			if detail.Debug.Domain == "portwarden" {
+				status.Reason, status.Metadata = detail.Debug.Reason, detail.Debug.Metadata
+			}
+		case "google.rpc.RetryInfo":
+			// A malformed delay counts as none.
+			retryDelay, _ = time.ParseDuration(detail.Debug.RetryDelay)
+		case "google.rpc.ResourceInfo":
+			status.resourceType = detail.Debug.ResourceType
+		case "google.rpc.PreconditionFailure":
+			for _, violation := range detail.Debug.Violations {
+				status.Preconditions = append(status.Preconditions, violation.Type)
+			}
+		}
+	}
+	return &failure{outcomeOf(status), errors.New(status.Message), status, retryDelay}
+}
+
+func outcomeOf(status Error) outcome {
+	switch status.Reason {
+	case "NOT_READY", "NOT_LEADER", "NOT_EXECUTED", "OVERLOADED":
+		return notDone
+	case "PORTS_CLOSING":
+		if status.Metadata["kept_for"] == "" {
+			return notDone
+		}
+		return refused
+	case "CAPACITY", "LOW_SPACE", "PAGE_EXPIRED":
+		return refused
+	}
+
+	switch status.Code {
+	case "unimplemented":
+		return notDone
+	case "invalid_argument", "not_found", "already_exists", "failed_precondition", "out_of_range",
+		"permission_denied", "unauthenticated":
+		return refused
+	}
+	// A proxy can send any other code after the node has made the change.
+	return unknown
+}

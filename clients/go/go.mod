@@ -1,0 +1,3 @@
+module portwarden
+
+go 1.22
