@@ -24,7 +24,7 @@ jobs:
           - format dependencies lints client docs
           - tests slow
           - python console site demo
-          - api interop
+          - libraries api interop
           - gpustack
           - kubernetes
           - packages

@@ -75,15 +75,6 @@ def test_error_of_a_proxy_is_no_refusal(node: Fake, pw: Client, code: str) -> No
     assert pw.allocate(WEB).name == WEB.name
 
 
-@pytest.mark.parametrize("lost", [LOST_REQUEST, LOST_RESPONSE])
-def test_lost_response_is_repeated_with_the_same_uid(node: Fake, pw: Client, lost: str) -> None:
-    node.answers["Allocator/Allocate"].append(lost)
-    allocation = pw.allocate(WEB)
-    first, second = (request for method, request in node.requests if method.endswith("Allocate"))
-    assert first == second
-    assert first["claims"][0]["uid"] == allocation.uid
-
-
 def test_outcome_is_unknown_if_the_repeat_is_refused(node: Fake, pw: Client) -> None:
     full = reason("resource_exhausted", "CAPACITY")
     node.answers["Allocator/Allocate"].extend([LOST_RESPONSE, full])
@@ -293,13 +284,6 @@ def test_ensure_fences_its_uid_only_after_a_retry(node: Fake, pw: Client) -> Non
     assert pw.ensure(WEB) == (web, False)
     [claim] = dict(node.requests)["Allocator/Ensure"]["claims"]
     assert node.ended == {claim["uid"]}
-
-
-def test_ensure_withdraws_a_grant_whose_outcome_is_unknown(node: Fake, pw: Client) -> None:
-    node.answers["Allocator/Ensure"].extend([LOST_RESPONSE, problem("permission_denied")])
-    with pytest.raises(OutcomeUnknown):
-        pw.ensure(WEB)
-    assert pw.ensure(WEB).created
 
 
 def test_follow_lists_again_if_the_changes_are_lost(node: Fake, pw: Client) -> None:

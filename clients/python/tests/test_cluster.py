@@ -142,17 +142,6 @@ def test_no_error_while_the_leader_is_killed_twice(cluster: Cluster) -> None:
         time.sleep(0.5)
 
 
-def test_watch_continues_after_the_leader_was_killed(cluster: Cluster) -> None:
-    with Client(cluster.endpoints, timeout=30) as pw:
-        revision = pw.allocations().revision
-        with pw.watch(revision + 1, name_prefix="watched") as changes:
-            allocation = pw.allocate(claim("watched"))
-            assert next(changes).allocation == allocation
-            kill_leader(cluster)
-            pw.release(allocation)
-            assert next(changes).type == "released"
-
-
 def test_shared_calls_have_the_results_of_single_ones(cluster: Cluster) -> None:
     async def outcome(call: Awaitable[object]) -> object:
         try:

@@ -6,7 +6,6 @@ import asyncio
 import os
 import subprocess
 import threading
-import time
 import warnings
 
 import pytest
@@ -169,22 +168,6 @@ def test_lease_is_renewed_until_the_end_of_the_block(node: Fake, pw: Client) -> 
     assert ["2", "3"] in renewals, "leases that are due share a request"
     keeper.join(60)
     assert not keeper.is_alive()
-
-
-def test_lost_is_set_when_the_cluster_has_ended_the_lease(node: Fake, pw: Client) -> None:
-    with pw.lease(ttl=60) as lease:
-        node.leases.clear()
-        lease._due = 0
-        pw._core._caller.transport.wake()
-        assert lease.lost.wait(5)
-
-
-def test_lost_is_set_when_no_renewal_succeeds_in_time(node: Fake, pw: Client) -> None:
-    node.answers["Leases/KeepAlive"].extend([reason("unavailable", "NOT_READY")] * 999)
-    before = time.monotonic()
-    with pw.lease(ttl=TTL) as lease:
-        assert lease.lost.wait(1.5 * TTL)
-        assert before + TTL <= time.monotonic()
 
 
 @pytest.mark.parametrize("has_agent", [False, True])
