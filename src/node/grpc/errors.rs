@@ -190,6 +190,10 @@ pub fn refusal(refusal: Refusal) -> Status {
             let reserved_for = ("reserved_for_slot", vacancy.slot().to_string());
             capacity(text, metadata([("claim", name.to_string()), reserved_for]))
         }
+        Refusal::PortsShared { name, rival, .. } => {
+            let shared_with = ("shared_with", rival.worker.to_string());
+            capacity(text, metadata([("claim", name.to_string()), shared_with]))
+        }
         Refusal::OverQuota(excess) => {
             capacity(text, metadata([("quota", excess.owner.to_string())]))
         }

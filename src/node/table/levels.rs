@@ -10,3 +10,6 @@ pub const FEATURE_LEVEL: u32 = 11;
 /// The lowest feature level whose rules this build has. A node refuses a snapshot of a lower level,
 /// and a log that begins at one.
 pub const FEATURE_LEVEL_MIN: u32 = 10;
+
+/// From this level on, an advertised address counts like a worker's own (decision 57).
+pub(crate) const PUBLISHED_ADDRESS_LEVEL: u32 = 11;

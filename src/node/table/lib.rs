@@ -52,7 +52,8 @@
 //!   of its GPU.
 //! - The resources of each vacancy are in service, and belong to no allocation or other vacancy.
 //! - A GPU UUID belongs to one worker, and so does a network namespace of a machine.
-//! - No two workers manage the same port at the same address.
+//! - No two workers manage the same port at their own address. An overlap at an advertised address
+//!   can remain from feature level 10, but only an adoption then gives a port a second holder.
 //!
 //! References:
 //!

@@ -335,7 +335,10 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
             "`portwarden get NAME` shows the allocation; release it, or use another name"
         }
         (_, Some(Reason::UidExpired)) => "omit --uid, so that a new one is chosen",
-        (_, Some(Reason::AddressTaken)) => "`portwarden worker get WORKER` shows the other worker",
+        (_, Some(Reason::AddressTaken)) => {
+            "--range sets the ports of a worker, and `portwarden worker get WORKER` shows those of \
+             the other one"
+        }
         (_, Some(Reason::IdentityTaken)) => "first remove it from the worker that has it now",
         (_, Some(Reason::Capacity)) if has_fact("quota") => {
             "`portwarden quota list` shows the limits and their use; --preemptible can exceed them"
@@ -346,6 +349,10 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
         }
         (_, Some(Reason::Capacity)) if has_fact("reserved_for_slot") => {
             "it is free in half a minute unless that server restarts; --wait joins the queue"
+        }
+        (_, Some(Reason::Capacity)) if has_fact("shared_with") => {
+            "an operator sets the ports with `portwarden worker apply WORKER --range`; until then, \
+             request other ports, or add --wait"
         }
         (_, Some(Reason::Capacity)) if has_fact("never_fits") => {
             "request less, or use another worker; `portwarden worker list` shows the ports and \

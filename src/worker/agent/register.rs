@@ -126,10 +126,11 @@ pub async fn attempt(
 ///
 /// - The change would take a port or GPU from an allocation. The reports of this agent are needed
 ///   to free it.
+/// - The change would take ports that another worker manages at the same address.
 /// - The cluster is low on disk space.
 /// - The change needs an operator, such as that of a label which an operator has set.
 fn can_work_without(error: &ClientError) -> bool {
-    error.reason() == Some(Reason::LowSpace)
+    matches!(error.reason(), Some(Reason::AddressTaken | Reason::LowSpace))
         || error.code() == Some(Code::PermissionDenied)
         || matches!(error, ClientError::Refused(why) if why.is_for(Precondition::WouldLose))
 }
@@ -242,6 +243,26 @@ mod tests {
         attempt(&client, "new", &options, &identity("m", "b")).await.unwrap();
         let spec = worker(&client).await.spec.unwrap();
         assert_eq!((spec.cpus, spec.memory_bytes), (4, 9));
+    }
+
+    #[tokio::test]
+    async fn agent_continues_if_its_ranges_would_overlap_at_an_advertised_address() {
+        let (_node, client) = start_node().await;
+        let (me, options) = (identity("m", "b"), options("", &["ranges"]));
+        let behind_router = |address: &str, identity, ranges| v1::WorkerSpec {
+            address: address.into(),
+            advertise_address: "203.0.113.5".into(),
+            identity,
+            ranges,
+            ..Default::default()
+        };
+        let other = behind_router("10.0.0.1", None, options.spec.ranges.clone());
+        client.worker_register("other", other).await.unwrap();
+        let own = behind_router("10.0.0.2", Some(me.clone()), Vec::new());
+        client.worker_register("new", own).await.unwrap();
+
+        attempt(&client, "new", &options, &me).await.unwrap();
+        assert_eq!(worker(&client).await.spec.unwrap().ranges, []);
     }
 
     /// The allocation `b` holds a port outside the ranges of the options.

@@ -249,10 +249,11 @@ impl ReadinessCheck {
         let Some((port, cannot)) = self.held.ports.iter().find_map(warning) else { return };
 
         let (bound, address) = (listeners.describe(port), &self.held.address);
+        // Behind NAT, the published address belongs to the router, so no server can bind it.
+        let host = if address.contains(':') { "::" } else { "0.0.0.0" };
         warn!(
             "the program listens on port {port} only at {bound}, so clients {cannot} reach it at \
-             {address}; add --private if that is intended, or else pass the server `--host \
-             {{address}}`"
+             {address}; add --private if that is intended, or else pass the server `--host {host}`"
         );
     }
 }

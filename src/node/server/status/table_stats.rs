@@ -11,7 +11,7 @@ use std::time::Duration;
 use metrics::gauge;
 use portwarden_proto::v1;
 use portwarden_table::{
-    Allocation, Gpu, Pool, Quarantine, Revision, Source, State, Usage, WorkerName, WorkerPhase,
+    Allocation, Gpu, Pool, Quarantine, Revision, Site, Source, State, Usage, WorkerName, WorkerPhase,
 };
 use portwarden_util::spawn_blocking;
 use tokio::sync::Mutex;
@@ -41,6 +41,10 @@ pub(crate) struct TableStats {
     reserved: u64,
     full: Ranges,
     nearly_full: Ranges,
+    /// The number of workers whose ranges overlap with those of another one at the same address.
+    overlapping: u64,
+    /// An example of such a worker, with the range of the other one.
+    overlap: Option<(WorkerName, Site)>,
     pub load: v1::Load,
     gpu_bytes: u64,
     gpu_held_bytes: u64,
@@ -92,6 +96,11 @@ impl TableStats {
                 stats.lost.push(worker.name.clone());
             } else if worker.phase == WorkerPhase::Unverified {
                 stats.unverified.get_or_insert_with(|| worker.name.clone());
+            }
+
+            if let Some(rival) = state.overlaps_of(worker).next() {
+                stats.overlapping += 1;
+                stats.overlap.get_or_insert_with(|| (worker.name.clone(), rival.clone()));
             }
 
             for pool in &worker.pools {
@@ -162,6 +171,9 @@ impl TableStats {
         }
         if let Ranges { count, example: Some((worker, range)) } = self.nearly_full.clone() {
             problems.push(Problem::RangesNearlyFull { count, worker, range });
+        }
+        if let Some((worker, rival)) = self.overlap.clone() {
+            problems.push(Problem::RangesOverlap { count: self.overlapping, worker, rival });
         }
 
         if let Some((worker, gpu, reason)) = self.quarantined_gpu.clone() {
@@ -311,6 +323,27 @@ mod tests {
     fn take(state: &mut State, worker: &str, name: &str, ports: u32) {
         let claim = Claim { bound: true, ..make::claim(name, worker).count(ports) };
         done(state, Command::allocate([claim], Millis(600_000)));
+    }
+
+    #[test]
+    fn overlap_at_an_advertised_address_is_a_problem_until_the_ranges_are_separate() {
+        let mut state = State::at_level(10);
+        let advertise = |state: &mut State, name: &str, first: u16| {
+            let spec = make::spec(&[("service", first, first + 9)], &[]);
+            let advertise_address = "203.0.113.5".into();
+            done(state, make::register(name, WorkerSpec { advertise_address, ..spec }));
+        };
+        advertise(&mut state, "a", 40_000);
+        advertise(&mut state, "b", 40_009);
+
+        let problems = TableStats::of(&state).problems();
+        let [Problem::RangesOverlap { count: 2, worker, rival }] = &problems[..] else {
+            panic!("{problems:?}")
+        };
+        assert_eq!((worker.as_str(), rival.worker.as_str()), ("a", "b"));
+
+        advertise(&mut state, "b", 40_010);
+        assert_eq!(TableStats::of(&state).problems(), []);
     }
 
     #[test]

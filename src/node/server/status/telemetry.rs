@@ -314,6 +314,7 @@ impl Tally {
                 | Refusal::NeverFits { .. }
                 | Refusal::Reserved { .. }
                 | Refusal::ReservedForRestart { .. }
+                | Refusal::PortsShared { .. }
                 | Refusal::OverQuota(_)
                 | Refusal::OwnerAtLimit { .. }
                 | Refusal::TableFull { .. },

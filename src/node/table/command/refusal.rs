@@ -94,7 +94,8 @@ pub enum Refusal {
     #[error("{what} {value} belongs to worker {owner}")]
     IdentityTaken { what: &'static str, value: String, owner: WorkerName },
     #[error("range {}={}-{} overlaps with ports {}-{} of worker {}, which has the same address \
-             {address}; choose other ports, or remove that worker if it is the same host",
+             {address}; give the workers separate ranges, or remove that worker if it is the same \
+             host",
         .range.name, .range.first, .range.last, .rival.first, .rival.last, .rival.worker)]
     AddressTaken { address: String, range: RangeSpec, rival: Site },
     #[error("port {port} of worker {worker} is {}", describe_taken(.taken))]
@@ -111,6 +112,10 @@ pub enum Refusal {
     Reserved { name: InstanceName, request: Arc<Request> },
     #[error("cannot place {name}: what it needs is reserved for {vacancy}")]
     ReservedForRestart { name: InstanceName, vacancy: Arc<Vacancy> },
+    #[error("cannot place {name}: the ports that it needs on worker {worker} are in use on worker \
+             {}, which has the same address {}; give the workers separate ranges",
+        .rival.worker, .rival.address)]
+    PortsShared { name: InstanceName, worker: WorkerName, rival: Site },
     #[error("{0}")]
     OverQuota(Excess),
     #[error("{} has reached its limit of {what}, which is {limit}", .owner.short())]
@@ -166,7 +171,7 @@ impl Refusal {
     /// Whether the claims lack only resources or their turn, so that they may wait.
     pub(crate) fn allows_waiting(&self) -> bool {
         use Refusal::{
-            NothingFits, OverQuota, Overloaded, Reserved, ReservedForRestart, WorkerNotReady,
+            NothingFits, OverQuota, Overloaded, PortsShared, Reserved, ReservedForRestart, WorkerNotReady,
         };
         matches!(
             self,
@@ -174,6 +179,7 @@ impl Refusal {
                 | WorkerNotReady { .. }
                 | Reserved { .. }
                 | ReservedForRestart { .. }
+                | PortsShared { .. }
                 | OverQuota(_)
                 | Overloaded
         )

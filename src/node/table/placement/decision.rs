@@ -1,11 +1,12 @@
 //! The entry point of placement: [`decide`] chooses the resources for all claims of a new request.
 //!
 //! Most requests need only a [`Plan`], which is fast because it ignores owners and the queue. The
-//! slower [`QueueSearch`] takes over in three cases:
+//! slower [`QueueSearch`] takes over in four cases:
 //!
 //! - The owner is at its quota of GPUs, but may get another share of a GPU that it already uses.
 //! - A requested port is closing, and may be kept for this claim.
 //! - Resources of a planned worker are reserved for a waiting request, or for a restart.
+//! - A planned worker shares ports with another one at the same address.
 
 use std::sync::Arc;
 
@@ -82,8 +83,8 @@ pub(crate) fn decide(
         Found::Places(places.ok_or_else(|| unplaced(Refusal::OverQuota(excess), 0))?)
     } else {
         match Plan::new(state, claims, budget) {
-            Ok(plan) if state.queue.is_empty() && state.vacancies.is_empty() => Found::Plan(plan),
-            Ok(plan) => avoid_reservations(search, plan, budget)
+            Ok(plan) if is_unobstructed(state) => Found::Plan(plan),
+            Ok(plan) => avoid_obstacles(search, plan, budget)
                 .map_err(|refusal| unplaced(refusal, claims.len()))?,
             Err(refused) => {
                 let (position, refusal) = *refused;
@@ -99,8 +100,16 @@ pub(crate) fn decide(
     Ok(Decision(found))
 }
 
-/// Keeps the plan, unless it may take resources that are reserved for an earlier head or a restart.
-fn avoid_reservations(
+/// Whether the table has nothing that a [`Plan`] ignores.
+fn is_unobstructed(state: &State) -> bool {
+    state.queue.is_empty()
+        && state.vacancies.is_empty()
+        && state.indexes.contested_addresses.is_empty()
+}
+
+/// Keeps the plan, unless it may take resources that are reserved for an earlier head or a restart,
+/// or a port that another worker has at the same address.
+fn avoid_obstacles(
     search: QueueSearch<'_>,
     plan: Plan,
     budget: &mut Budget,
@@ -113,9 +122,19 @@ fn avoid_reservations(
         let vacancy = search.rival_vacancy_on(worker, claim)?.clone();
         Some(Refusal::ReservedForRestart { name: claim.name.clone(), vacancy })
     });
+    let refusal = refusal.or_else(|| refusal_for_shared_ports(search, &plan));
     let Some(refusal) = refusal else { return Ok(Found::Plan(plan)) };
 
     search.fit(None, budget).map(Found::Places).ok_or(refusal)
+}
+
+fn refusal_for_shared_ports(search: QueueSearch<'_>, plan: &Plan) -> Option<Refusal> {
+    let mut with_ports = plan.workers().filter(|(i, _)| !search.claims[*i].ports.is_empty());
+    with_ports.find_map(|(i, worker)| {
+        let rival = search.state.rivals_of(worker).into_iter().next()?.clone();
+        let name = search.claims[i].name.clone();
+        Some(Refusal::PortsShared { name, worker: worker.clone(), rival })
+    })
 }
 
 /// Searches again if the plan may have failed only because it cannot grant [`Kept`](crate::Kept)

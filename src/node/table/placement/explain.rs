@@ -93,10 +93,12 @@ fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
             }
             None => search.rival_vacancy_on(&worker.name, claim).map(ToString::to_string),
         };
-        let verdict = match (fit(worker), rival) {
-            (Ok(()), Some(rival)) if fit(&search.view(worker, budget)).is_err() => {
-                Err(format!("is reserved for {rival}"))
-            }
+        let obstacle = rival.map(|rival| format!("is reserved for {rival}")).or_else(|| {
+            let other = &state.rivals_of(&worker.name).first().copied()?.worker;
+            Some(format!("lacks ports that worker {other} has at the same address"))
+        });
+        let verdict = match (fit(worker), obstacle) {
+            (Ok(()), Some(obstacle)) if fit(&search.view(worker, budget)).is_err() => Err(obstacle),
             (fit, _) => fit.map_err(|lack| lack.to_string()),
         };
         (worker.name.clone(), verdict)

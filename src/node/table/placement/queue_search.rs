@@ -154,7 +154,8 @@ impl<'a> QueueSearch<'a> {
     }
 
     /// The worker as this request sees it: the ports that are kept for it are free, and the
-    /// resources that are reserved for restarts or for earlier heads are marked as held.
+    /// resources that are reserved for restarts or for earlier heads are marked as held. So are the
+    /// ports that other workers have at the same address.
     pub fn view<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
         // A preemptible request may use reserved ports. If it also had kept ones, it could starve
         // every head.
@@ -164,6 +165,10 @@ impl<'a> QueueSearch<'a> {
             worker.with_kept_ports(self.claims, self.owner)
         };
 
+        for number in self.state.ports_of_rivals(&worker.name) {
+            budget.add_overhead(PORT_STEPS);
+            view.to_mut().take_port(&InstanceName::lowest(), number);
+        }
         for vacancy in self.vacancies_on(&worker.name) {
             budget.add_overhead(holding_steps(&[], &vacancy.ended.gpus));
             view.to_mut().set_aside(vacancy);

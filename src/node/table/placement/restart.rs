@@ -34,11 +34,15 @@ impl QueueSearch<'_> {
         }
 
         let mut views = BTreeMap::new();
-        let mut places = Vec::new();
+        let mut places = Vec::<Place>::new();
         for (claim, vacancy) in self.claims.iter().zip(own) {
             let worker = self.state.worker(&vacancy.ended.worker)?;
             let view =
                 views.entry(&worker.name).or_insert_with(|| self.restart_view(worker, own, budget));
+            let on_rivals = places.iter().filter(|at| self.state.are_rivals(&worker.name, &at.worker));
+            for port in on_rivals.flat_map(|at| &at.ports) {
+                view.take_port(&claim.name, port.number);
+            }
 
             let confined = confine(claim, vacancy, worker)?;
             let fit = fits(view, &confined, budget).ok()?.choose(self.state, budget);

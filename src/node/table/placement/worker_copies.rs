@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use itertools::Itertools as _;
 
-use super::budget::{Budget, COPY_STEPS, INDEXING_STEPS, LOOKUP_STEPS};
+use super::budget::{Budget, COPY_STEPS, INDEXING_STEPS, LOOKUP_STEPS, PORT_STEPS};
 use super::candidates::{self, Order};
-use super::gang::{Plan, is_same_request};
+use super::gang::{Plan, is_same_request, placement_order};
 use super::gpus;
 use super::ports::{counted_ports, take_all_ports};
 use super::worker_search::fits;
@@ -18,7 +18,7 @@ use crate::command::shortage::Shortage;
 use crate::state::State;
 use crate::state::worker::{Gpu, Worker, WorkerPhase};
 use crate::values::claim::{Claim, GpuChoice, Placement};
-use crate::values::names::WorkerName;
+use crate::values::names::{InstanceName, WorkerName};
 use crate::values::place::Place;
 
 /// The workers that a search tries. A worker can appear several times.
@@ -108,8 +108,50 @@ pub(crate) fn place_among(
         cluster.put_worker(worker);
     }
 
-    let plan = Plan::new(&cluster, claims, budget).map_err(|refused| refused.1)?;
-    Ok(plan.take(&mut cluster, claims).into_iter().map(|(_, place)| place).collect())
+    // A plan can give one port to claims on two rivals. Each round withholds such ports.
+    loop {
+        let plan = Plan::new(&cluster, claims, budget).map_err(|refused| refused.1)?;
+        let mut taken = cluster.clone();
+        let places = plan.take(&mut taken, claims).into_iter().map(|(_, place)| place).collect_vec();
+
+        let repeated = repeated_ports(state, claims, &places);
+        let Some(&(at, _)) = repeated.first() else { return Ok(places) };
+        budget.spend(PORT_STEPS * repeated.len() as u64);
+        if budget.is_spent() {
+            let worker = places[at].worker.clone();
+            let rival = state.rivals_of(&worker)[0].clone();
+            return Err(Refusal::PortsShared { name: claims[at].name.clone(), worker, rival });
+        }
+        for (at, number) in repeated {
+            let withhold = |on: &mut Worker| on.take_port(&InstanceName::lowest(), number);
+            cluster.change_worker(&places[at].worker, withhold);
+        }
+        cluster.refresh_free_index();
+    }
+}
+
+/// Finds the ports that a claim has although a more constrained one has them on a rival. Returns
+/// each with the position of its claim.
+fn repeated_ports(state: &State, claims: &[Arc<Claim>], places: &[Place]) -> Vec<(usize, u16)> {
+    let mut repeated = Vec::new();
+    let mut workers_by_port = BTreeMap::<u16, Vec<&WorkerName>>::new();
+    for at in placement_order(claims) {
+        let Place { worker, ports, .. } = &places[at];
+        let rivals: BTreeSet<_> = state.rivals_of(worker).iter().map(|site| &site.worker).collect();
+        if rivals.is_empty() {
+            continue;
+        }
+
+        for port in ports {
+            let earlier = workers_by_port.entry(port.number).or_default();
+            if earlier.iter().any(|other| rivals.contains(other)) {
+                repeated.push((at, port.number));
+            } else {
+                earlier.push(worker);
+            }
+        }
+    }
+    repeated
 }
 
 /// Whether the worker has the ports for all these claims together.

@@ -135,7 +135,7 @@ impl Change<'_> {
     }
 
     /// Checks that no other worker has the GPUs or the network namespace of this spec, nor the same
-    /// ports at the same address.
+    /// ports at the same address, be it a worker's own or an advertised one.
     fn check_owners(&self, name: &WorkerName, spec: &WorkerSpec) -> Result<(), Refusal> {
         let indexes = &self.state.indexes;
         let taken = |what, value: &str, owner: Option<&WorkerName>| match owner {
@@ -150,9 +150,11 @@ impl Change<'_> {
         }
         self.check_machine(name, spec)?;
 
-        match self.state.first_overlap(name, spec) {
-            Some((range, rival)) => Err(Refusal::AddressTaken {
-                address: spec.address.clone(),
+        let at_own_address = self.state.first_overlap(name, spec);
+        let at_own_address = at_own_address.map(|(range, rival)| (&*spec.address, range, rival));
+        match at_own_address.or_else(|| self.state.first_new_overlap(name, spec)) {
+            Some((address, range, rival)) => Err(Refusal::AddressTaken {
+                address: address.into(),
                 range: range.clone(),
                 rival: rival.clone(),
             }),

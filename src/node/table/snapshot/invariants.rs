@@ -530,7 +530,13 @@ fn check_indexes(state: &State) -> Result<(), String> {
         of_allocations.count_lease(lease, true);
     }
 
+    let all_sites = state.workers.values().flat_map(|on| sites(on).chain(advertised_sites(on)));
+    let adjacent = all_sites.sorted().dedup().tuple_windows();
+    let overlapping =
+        adjacent.filter(|(low, high)| low.address == high.address && high.first <= low.last);
+
     let rebuilt = Indexes {
+        contested_addresses: overlapping.map(|(low, _)| low.address).collect(),
         tombstones_by_age: state.tombstones.iter().map(|(n, d)| (d.revision, n.clone())).collect(),
         free: state.indexes.free.clone(),
         gpu_kinds,

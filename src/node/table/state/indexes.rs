@@ -1,10 +1,13 @@
 //! The indexes over workers and allocations, which keep commands and queries fast.
 
+use std::collections::BTreeSet;
+
 use imbl::{OrdMap, OrdSet};
+use itertools::Itertools as _;
 use smol_str::SmolStr;
 
 use super::accounts::{AccountCounts, Cap};
-use super::addresses::{Site, comparable};
+use super::addresses::{self, Site, comparable};
 use super::free_index::FreeIndex;
 use super::worker::{Worker, WorkerPhase, same_spec};
 use crate::values::allocation::{Allocation, Lease};
@@ -35,6 +38,8 @@ pub(crate) struct Indexes {
     pub sites: OrdSet<Site>,
     /// The same for the addresses that workers advertise.
     pub advertised: OrdSet<Site>,
+    /// The addresses at which the ranges of two workers overlap (see `shared_ports.rs`).
+    pub contested_addresses: OrdSet<SmolStr>,
     /// The workers that are not `Ready`.
     pub not_ready: OrdSet<WorkerName>,
     /// The allocations in the phase `Reserved`.
@@ -262,6 +267,22 @@ impl Indexes {
             self.sites.extend(sites(new));
             self.advertised.extend(advertised_sites(new));
         }
+
+        let specs = old.into_iter().chain(new).map(|worker| &worker.spec);
+        let changed = specs.flat_map(|spec| [&spec.address, &spec.advertise_address]);
+        for address in changed.filter_map(|address| comparable(address)).collect::<BTreeSet<_>>() {
+            if self.has_overlap_at(&address) {
+                self.contested_addresses.insert(address);
+            } else {
+                self.contested_addresses.remove(&address);
+            }
+        }
+    }
+
+    /// The sites are ordered by their first ports. So if any of them overlap, two adjacent ones do.
+    fn has_overlap_at(&self, address: &str) -> bool {
+        let all = addresses::at(&self.sites, address).merge(addresses::at(&self.advertised, address));
+        all.dedup().tuple_windows().any(|(low, high)| high.first <= low.last)
     }
 }
 

@@ -24,6 +24,7 @@ pub(crate) mod port_pool;
 pub(crate) mod port_states;
 pub(crate) mod queue;
 pub(crate) mod quotas;
+mod shared_ports;
 mod teams;
 mod vacancies;
 pub(crate) mod worker;
@@ -400,13 +401,14 @@ impl State {
     }
 
     /// The port ranges of all workers that have or advertise this address.
-    pub(crate) fn sites_at(&self, address: &str) -> impl Iterator<Item = &Site> {
+    pub(crate) fn sites_at<'a>(&'a self, address: &str) -> impl Iterator<Item = &'a Site> + use<'a> {
         let Indexes { sites, advertised, .. } = &self.indexes;
         addresses::at(sites, address).chain(addresses::at(advertised, address))
     }
 
     /// Adds or replaces a worker, and updates the indexes.
     pub(crate) fn put_worker(&mut self, worker: Worker) -> Arc<Worker> {
+        self.schedule_rivals(&worker.name);
         let worker = Arc::new(worker);
         let old = self.workers.insert(worker.name.clone(), worker.clone());
         self.indexes.replace(old.as_deref(), Some(&worker));
@@ -450,6 +452,7 @@ impl State {
     }
 
     pub(crate) fn drop_worker(&mut self, name: &WorkerName) {
+        self.schedule_rivals(name);
         let old = self.workers.remove(name);
         self.indexes.replace(old.as_deref(), None);
         self.schedule_for_gpus(old.as_deref(), None);

@@ -4,6 +4,7 @@
 //! - [`properties`] compares the table with a simple [`model`] over random commands.
 //! - [`queue_model`] checks the promises of the queue over random commands, and [`restart_model`]
 //!   follows the slots in them.
+//! - [`shared_ports`] sends random commands to workers whose ranges overlap at one address.
 //! - [`labs`] checks the bounds on waits and shares over generated workloads.
 //! - [`divergence`] compares it with a replica that restarts from snapshots, over long random logs.
 //! - [`golden`] compares it with the recorded behavior of each feature level.
@@ -41,6 +42,7 @@ mod reclaim;
 mod restart_model;
 mod restore;
 mod scripts;
+mod shared_ports;
 mod snapshots;
 mod work;
 mod workers;

@@ -812,10 +812,11 @@ impl Model {
         }
         let at = |spec: &WorkerSpec| -> BTreeSet<(String, u16)> {
             let numbers = spec.ranges.iter().flat_map(|r| r.first.get()..=r.last.get());
-            let shared = |(address, _): &(String, u16)| address != "127.0.0.1";
+            let shared = |(address, _): &(String, u16)| !["", "127.0.0.1"].contains(&&**address);
             // The sample addresses have one other spelling.
-            let address = spec.address.replace("::FFFF:", "");
-            numbers.map(|number| (address.clone(), number)).filter(shared).collect()
+            let both = [&spec.address, &spec.advertise_address].map(|a| a.replace("::FFFF:", ""));
+            let pairs = numbers.flat_map(|number| both.clone().map(|address| (address, number)));
+            pairs.filter(shared).collect()
         };
         let had = self.workers.get(name).map(|host| at(&host.spec)).unwrap_or_default();
         let added: BTreeSet<_> = at(&spec).difference(&had).cloned().collect();

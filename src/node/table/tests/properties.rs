@@ -421,13 +421,14 @@ fn any_spec() -> impl Strategy<Value = WorkerSpec> {
     let agent = proptest::option::weighted(0.2, boot);
     let some = (any::<bool>(), any::<bool>(), any::<bool>());
     let address = select(vec!["127.0.0.1", "127.0.0.1", "10.0.0.1", "10.0.0.2", "::FFFF:10.0.0.1"]);
+    let address = (address, select(vec!["", "", "", "", "", "10.0.0.2", "203.0.113.5"]));
     let sizes = (select(vec![0, 0, 150]), select(vec![4, 8, 8]));
     (shapes, gpus, some, known, agent, address, sizes).prop_map(
         |(shape, gpus, (reserve, zone, reverse), known, agent, address, (percent, memory_gib))| {
             with(spec(&[], &gpus), |s| {
                 s.gpu_overcommit_percent = percent;
                 s.memory_bytes = memory_gib * GIB;
-                s.address = address.into();
+                (s.address, s.advertise_address) = (address.0.into(), address.1.into());
                 s.ranges = shape;
                 if let (true, Some(gpu)) = (known, s.gpus.first_mut()) {
                     gpu.uuid = "GPU-0".into();
@@ -553,6 +554,7 @@ fn any_worker_op() -> impl Strategy<Value = Op> {
     let some_ports = || proptest::collection::vec(any_port(), 1..4);
     let patch = any_spec().prop_map(|s| WorkerPatch {
         address: Some(s.address),
+        advertise_address: Some(s.advertise_address),
         ranges: Some(s.ranges),
         reserved: Some(s.reserved),
         gpus: Some(s.gpus),

@@ -342,6 +342,17 @@ impl From<Problem> for v1::Problem {
                 ranges(count, &worker, &range, "nearly full"),
                 FREE_PORTS,
             ),
+            Problem::RangesOverlap { count, worker, rival } => message(
+                Kind::RangesOverlap,
+                of_worker(&worker),
+                format!(
+                    "{count} workers have overlapping ranges at one address, for example {worker} \
+                     with ports {}-{} of {} at {}",
+                    rival.first, rival.last, rival.worker, rival.address
+                ),
+                "Give the workers separate ranges with `portwarden worker apply WORKER --range`, \
+                 and forward each range to its machine.",
+            ),
             Problem::PortsTaken { count, worker } => message(
                 Kind::PortTaken,
                 of_worker(&worker),

@@ -15,7 +15,7 @@ use std::time::Duration;
 use portwarden_proto::v1;
 use portwarden_raft::NodeId;
 use portwarden_storage::Progress;
-use portwarden_table::{Allocation, InstanceName, WorkerName};
+use portwarden_table::{Allocation, InstanceName, Site, WorkerName};
 
 pub(crate) use self::messages::not_replaced_because;
 
@@ -173,6 +173,12 @@ pub(crate) enum Problem {
         count: u64,
         worker: WorkerName,
         range: String,
+    },
+    /// `count` workers manage ports that another one manages at the same address.
+    RangesOverlap {
+        count: u64,
+        worker: WorkerName,
+        rival: Site,
     },
     /// Other processes use `count` ports that allocations hold.
     PortsTaken {

@@ -231,6 +231,7 @@ impl Change<'_> {
                 Event::WorkerRemoved(name) => self.state.schedule_worker_scan(name),
                 Event::Released { allocation, .. } => {
                     self.state.schedule_worker_scan(&allocation.worker);
+                    self.state.schedule_rivals(&allocation.worker);
                     self.state.schedule_quota(&allocation.owner);
                 }
                 Event::Allocated(held) => self.state.schedule_quota(&held.owner),

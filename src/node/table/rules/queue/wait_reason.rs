@@ -13,6 +13,7 @@ use crate::placement::candidates::Order;
 use crate::placement::queue_search::{QueueSearch, could_serve};
 use crate::placement::worker_copies::{candidates_for, usable_gpus};
 use crate::state::State;
+use crate::state::addresses::Site;
 use crate::state::worker::{Gpu, Worker, WorkerPhase};
 use crate::values::allocation::{Allocation, HeldGpu};
 use crate::values::claim::{Claim, GpuChoice};
@@ -50,6 +51,8 @@ pub enum WaitReason {
     /// The request could run on this ready worker, but a quarantine or a desktop withholds the GPU
     /// with this index.
     GpuWithheld(Arc<Worker>, u32),
+    /// The ports that the request needs are in use in this range of another worker.
+    PortsShared(Site),
     /// The request fits, and `Dispatch` has not reached it yet.
     Turn,
 }
@@ -171,6 +174,11 @@ impl State {
         for (claim, worker) in candidates {
             if worker.phase != WorkerPhase::Ready {
                 return WaitReason::Unavailable(Some(worker));
+            }
+            if !claim.ports.is_empty()
+                && let Some(&rival) = self.rivals_of(&worker.name).first()
+            {
+                reason = WaitReason::PortsShared(rival.clone());
             }
 
             let Some(wanted) = claim.gpus.as_deref().map(|gpus| &gpus.which) else { continue };
@@ -357,6 +365,9 @@ impl WaitReason {
                 "waits for a worker: the ports or GPUs that could serve it are quarantined or \
                  removed"
                     .into()
+            }
+            WaitReason::PortsShared(Site { worker, address, .. }) => {
+                format!("waits for ports that worker {worker} has at the same address {address}")
             }
             WaitReason::GpuWithheld(worker, index) => {
                 let gpu = worker.gpus.iter().find(|gpu| gpu.index == *index);
