@@ -158,7 +158,7 @@ async fn tend(client: &Client, lease: u64, held: &Allocation, slots: &[String]) 
             client.release_may_run(held).await?;
         }
     } else if !slots.contains(&held.slot) {
-        client.stop(&held.name, held.token, "the count was lowered").await?;
+        client.stop_for_good(&held.name, held.token, "the count was lowered").await?;
     } else if held.lease == lease {
         supervise(client, held).await?;
     } else if held.lease == 0 {

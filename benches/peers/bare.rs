@@ -252,6 +252,7 @@ fn answer(command: BatchCommand) -> BatchResult {
     let answer = command.command.map(|command| match command {
         Command::Release(request) => Answer::Release(v1::ReleaseResponse {
             lingering: false,
+            place_ended: false,
             released: true,
             allocation: Some(granted(request.name.clone(), request.name)),
             revision: TOKEN,

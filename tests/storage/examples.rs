@@ -85,6 +85,8 @@ fn other_commands() -> Vec<Command> {
         handover(),
         make::with_readiness(make::confirm("a", Token(7), 8), Some(true)),
         adoption_of_loading_server(),
+        make::for_good(make::release("a", Token(7))),
+        make::for_good(make::stop("a", Token(7), "r")),
     ]
 }
 

@@ -21,13 +21,18 @@ impl Client {
     ///
     /// The errors of [`Client::release`].
     pub async fn release_allocation(&self, held: &v1::Allocation) -> Result<v1::ReleaseResponse> {
-        self.release_with(v1::ReleaseRequest {
-            name: held.name.clone(),
-            authority: Some(v1::release_request::Authority::Token(held.token)),
-            now: has_pids_of_host() && held.liveness.as_ref().is_some_and(is_own_process),
-            ..Default::default()
-        })
-        .await
+        self.release_with(request_for(held)).await
+    }
+
+    /// Like [`Client::release_allocation`], for a server that will not restart. Its slot keeps no
+    /// place, even if the allocation has already ended. Below feature level 11, this is an ordinary
+    /// release.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::release`].
+    pub async fn release_for_good(&self, held: &v1::Allocation) -> Result<v1::ReleaseResponse> {
+        self.release_with(v1::ReleaseRequest { for_good: true, ..request_for(held) }).await
     }
 
     /// Gives an allocation up although its instance may still run. On a worker with an agent, it
@@ -44,6 +49,15 @@ impl Client {
             ..Default::default()
         })
         .await
+    }
+}
+
+fn request_for(held: &v1::Allocation) -> v1::ReleaseRequest {
+    v1::ReleaseRequest {
+        name: held.name.clone(),
+        authority: Some(v1::release_request::Authority::Token(held.token)),
+        now: has_pids_of_host() && held.liveness.as_ref().is_some_and(is_own_process),
+        ..Default::default()
     }
 }
 

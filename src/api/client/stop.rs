@@ -18,6 +18,21 @@ impl Client {
         self.stop_as(Kind::Instance, name, token, reason).await
     }
 
+    /// Like [`Client::stop`], for a server that will not restart. Its slot keeps no place, even if
+    /// the allocation has already ended. Below feature level 11, this is an ordinary stop.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::stop`].
+    pub async fn stop_for_good(
+        &self,
+        name: &str,
+        token: u64,
+        reason: &str,
+    ) -> Result<v1::StopResponse> {
+        self.stop_with(v1::StopRequest { for_good: true, ..request(name, token, reason) }).await
+    }
+
     /// Like [`Client::stop`], for a whole array or for an eviction.
     ///
     /// # Errors
@@ -30,9 +45,18 @@ impl Client {
         token: u64,
         reason: &str,
     ) -> Result<v1::StopResponse> {
-        let request =
-            v1::StopRequest { name: name.into(), token, reason: reason.into(), kind: kind.into() };
-        self.call(methods::STOP, request).await
+        self.stop_with(v1::StopRequest { kind: kind.into(), ..request(name, token, reason) }).await
+    }
+
+    /// Like [`Client::stop`], with full control over the request. Without a token, it can only end
+    /// the place that a slot has kept, and is never retried.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::stop`].
+    pub async fn stop_with(&self, request: v1::StopRequest) -> Result<v1::StopResponse> {
+        let method = if request.token == 0 { methods::END_PLACE } else { methods::STOP };
+        self.call(method, request).await
     }
 
     /// Takes an instance out of service discovery for good, without asking it to end.
@@ -42,13 +66,7 @@ impl Client {
     /// `NOT_FOUND` if the allocation has ended, `TOKEN` if it has another token, or a [common
     /// error](Client#common-errors).
     pub async fn unlist(&self, name: &str, token: u64, reason: &str) -> Result<v1::StopResponse> {
-        let request = v1::StopRequest {
-            name: name.into(),
-            token,
-            reason: reason.into(),
-            ..Default::default()
-        };
-        self.call(methods::UNLIST, request).await
+        self.call(methods::UNLIST, request(name, token, reason)).await
     }
 
     /// Waits until the instance of an allocation should end. Returns the stop mark, or `None` if
@@ -79,6 +97,10 @@ impl Client {
             }
         }
     }
+}
+
+fn request(name: &str, token: u64, reason: &str) -> v1::StopRequest {
+    v1::StopRequest { name: name.into(), token, reason: reason.into(), ..Default::default() }
 }
 
 #[cfg(test)]

@@ -217,6 +217,9 @@ pub const DRY_RUN: Method<AllocateRequest, AllocateResponse> = ALLOCATE.variant(
 /// [`RELEASE`] with `force`. By the time of a retry, the name may have a new holder.
 pub const FORCE_RELEASE: Method<ReleaseRequest, ReleaseResponse> = RELEASE.variant(Effect::Once);
 
+/// [`STOP`] without a token. By the time of a retry, a later server may have left the place.
+pub const END_PLACE: Method<StopRequest, StopResponse> = STOP.variant(Effect::Once);
+
 /// [`WORKER_REMOVE`] with `force`. By the time of a retry, a new worker with this name may have
 /// allocations.
 pub const FORCE_WORKER_REMOVE: Method<RemoveRequest, RemoveResponse> =

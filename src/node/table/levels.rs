@@ -13,3 +13,5 @@ pub const FEATURE_LEVEL_MIN: u32 = 10;
 
 /// From this level on, an advertised address counts like a worker's own (decision 57).
 pub(crate) const PUBLISHED_ADDRESS_LEVEL: u32 = 11;
+/// From this level on, a release or a stop can end the vacancy of a slot (decision 57).
+pub const FOR_GOOD_LEVEL: u32 = 11;

@@ -108,7 +108,7 @@ pub use command::outcome::{Applied, Event, Events, Granted, Outcome};
 pub use command::properties::{Growth, Lane, Properties, Target};
 pub use command::refusal::{Denial, Refusal};
 pub use command::shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
-pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
+pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, FOR_GOOD_LEVEL};
 pub use placement::explain::{Explanation, explain};
 pub use placement::gang::placement_order;
 pub use rules::apply::{EntryBudget, apply, settle};

@@ -348,7 +348,8 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
              is reserved"
         }
         (_, Some(Reason::Capacity)) if has_fact("reserved_for_slot") => {
-            "it is free in half a minute unless that server restarts; --wait joins the queue"
+            "it is free in half a minute unless that server restarts or waits, or at once after \
+             `portwarden stop NAME --for-good`; --wait joins the queue"
         }
         (_, Some(Reason::Capacity)) if has_fact("shared_with") => {
             "an operator sets the ports with `portwarden worker apply WORKER --range`; until then, \

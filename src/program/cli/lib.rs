@@ -43,6 +43,7 @@ mod layout;
 mod operator;
 mod output;
 mod parse;
+mod places;
 mod question;
 mod scheduler;
 mod settings;

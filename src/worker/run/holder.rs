@@ -431,6 +431,7 @@ pub async fn release_allocation(
             closed: closed && !may_run,
             now: !may_run,
             exit_code: if may_run { None } else { exit_code.map(i32::from) },
+            for_good: false,
         })
     };
 

@@ -56,3 +56,31 @@ fn adoption_lifts_the_quarantine_that_the_process_has_caused() {
     assert_eq!((port(&adopted), &adopted["phase"]), (first, &json!("BOUND")));
     assert!(shown().contains("0 quarantined"), "{}", shown());
 }
+
+#[test]
+fn release_and_stop_can_end_the_place_of_a_slot() {
+    let cluster = Cluster::start(1);
+    cluster.line("worker register w --address 127.0.0.1 --gpu memory=8GiB").ok();
+    let start =
+        |slot: &str| cluster.line(&format!("allocate {slot}.1 --slot {slot} --gpus 1 -o json"));
+    let crash = |slot: &str| {
+        let token = &start(slot).ok()["token"];
+        cluster.line(&format!("release {slot}.1 --token {token}")).ok();
+        cluster.line("allocate other.1 --slot other --gpus 1").refused(5, "--for-good");
+    };
+
+    let token = &start("a").ok()["token"];
+    cluster.line(&format!("release a.1 --token {token} --for-good")).ok();
+
+    let token = &start("b").ok()["token"];
+    cluster.line("stop b.1 --for-good --wait 0s").ok();
+    cluster.line(&format!("release b.1 --token {token}")).ok();
+
+    crash("c");
+    cluster.line("stop c").refused(3, "");
+    assert_eq!(cluster.line("stop c --for-good -o json").ok()["ended_places"], json!(["c"]));
+
+    crash("d");
+    assert_eq!(cluster.line("release d.1 --force -o json").ok()["place_ended"], true);
+    start("other").ok();
+}

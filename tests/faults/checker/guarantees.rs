@@ -300,7 +300,13 @@ fn rejects_release_that_frees_the_gpu_of_a_running_instance() {
             liveness: has_handle.then(Default::default),
             ..Default::default()
         });
-        let response = v1::ReleaseResponse { released: true, allocation, revision: 5, lingering };
+        let response = v1::ReleaseResponse {
+            released: true,
+            allocation,
+            revision: 5,
+            lingering,
+            place_ended: false,
+        };
 
         let mut s = Script::without_start();
         s.record_call(Request::Release(request), Response::Release(response));

@@ -56,12 +56,14 @@ fn json_output_has_the_documented_shapes() {
             json!({
                 "released": "bool", "allocation": allocation(),
                 "revision": "number", "lingering": "bool",
+                "place_ended": "bool",
             }),
         ),
         (
             "release b --token 1",
             json!({
                 "released": "bool", "allocation": "map?", "revision": "number", "lingering": "bool",
+                "place_ended": "bool",
             }),
         ),
         ("member list", json!([member()])),

@@ -268,11 +268,18 @@ impl Write for Release {
             }
             None => return Err(errors::invalid(Invalid::new("authority", "", "token or force"))),
         };
-        Ok(Command::Release { name: convert::instance(&request.name)?, facts })
+        let name = convert::instance(&request.name)?;
+        Ok(if request.for_good {
+            Command::ReleaseForGood { name, facts }
+        } else {
+            Command::Release { name, facts }
+        })
     }
 
     fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::ReleaseResponse> {
+        let place_ended = matches!(outcome, Outcome::VacancyEnded);
         let (allocation, lingering) = match outcome {
+            Outcome::VacancyEnded => (None, false),
             Outcome::Released(held) => {
                 (held.map(|held| convert::ended_allocation(&held, lookup)), false)
             }
@@ -284,6 +291,7 @@ impl Write for Release {
             allocation,
             revision,
             lingering,
+            place_ended,
         })
     }
 }
@@ -328,21 +336,23 @@ impl Write for Stop {
                 return Err(errors::invalid(Invalid::new("kind", request.kind, limit)));
             }
         };
-        Ok(Command::Stop {
-            kind,
-            name: convert::instance(&request.name)?,
-            token: Token(request.token),
-            reason: request.reason.clone(),
+        let name = convert::instance(&request.name)?;
+        let (token, reason) = (Token(request.token), request.reason.clone());
+        Ok(if request.for_good {
+            Command::StopForGood { name, token, reason, kind }
+        } else {
+            Command::Stop { name, token, reason, kind }
         })
     }
 
     fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::StopResponse> {
+        let place_ended = matches!(outcome, Outcome::VacancyEnded);
         let allocation = match outcome {
             Outcome::Stopping(allocation) => allocation.map(|a| convert::allocation(&a, lookup)),
-            Outcome::Cancelled => None,
+            Outcome::Cancelled | Outcome::VacancyEnded => None,
             _ => return None,
         };
-        Some(v1::StopResponse { allocation, revision })
+        Some(v1::StopResponse { allocation, revision, place_ended })
     }
 }
 

@@ -154,7 +154,7 @@ struct WriteCall {
 #[tonic::async_trait]
 impl ParsedCall<Services> for WriteCall {
     fn feature_level(&self) -> u32 {
-        self.command.properties().feature_level
+        required_level(&self.command)
     }
 
     fn denial(&self, caller: &Principal) -> Option<&'static str> {
@@ -162,7 +162,25 @@ impl ParsedCall<Services> for WriteCall {
     }
 
     async fn run(&self, services: &Services, context: &Context) -> Result<Bytes, Failure> {
-        propose(services.node(), self.command.clone(), context, self.answer).await
+        let node = services.node();
+        propose(node, for_cluster(node, &self.command), context, self.answer).await
+    }
+}
+
+/// The feature level below which a request for the command is refused.
+pub(super) fn required_level(command: &Command) -> u32 {
+    match command.properties().feature_level {
+        FEATURE_LEVEL_MIN => FEATURE_LEVEL_MIN,
+        _ => command.at_level(FEATURE_LEVEL_MIN).properties().feature_level,
+    }
+}
+
+/// Adapts a command to the feature level of the cluster. Most commands need no look at the table,
+/// which would wait while an entry is applied.
+pub(super) fn for_cluster(node: &Node, command: &Command) -> Command {
+    match command.properties().feature_level {
+        FEATURE_LEVEL_MIN => command.clone(),
+        _ => command.at_level(node.with_state(|state| state.feature_level)),
     }
 }
 
@@ -174,7 +192,7 @@ pub(crate) fn validated(command: Command) -> Result<Command, Status> {
 /// Returns why a caller cannot propose the command, although it can use the method. A Unix user can
 /// force a release, because the table limits it to its own allocations.
 pub(crate) fn denial_of(command: &Command, caller: &Principal) -> Option<&'static str> {
-    let is_forced = matches!(command, Command::Release { facts, .. } if facts.is_forced());
+    let is_forced = command.release_facts().is_some_and(|facts| facts.is_forced());
     (is_forced && !caller.role.allows(Role::Operator) && !caller.is_user()).then_some(
         "a forced release needs the role operator; without force, send the token of the allocation",
     )

@@ -139,6 +139,9 @@ pub(crate) fn watch_event(
             of_request(Kind::Dequeued, request, &format!("stopped: {reason}"))
         }
         Event::Dequeued { request, why } => of_request(Kind::Dequeued, request, why.name()),
+        Event::VacancyEnded(vacancy) => {
+            v1::WatchEvent { reason: vacancy.slot().to_string(), ..shown(Kind::PlaceEnded) }
+        }
         Event::UidFenced(name) => {
             v1::WatchEvent { reason: name.to_string(), ..shown(Kind::Cancelled) }
         }

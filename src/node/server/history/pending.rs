@@ -73,10 +73,7 @@ impl Pending {
             }
 
             let Event::Released { allocation, why } = event else { continue };
-            let exit_code = match command {
-                Command::Release { facts, .. } => facts.exit_code(),
-                _ => None,
-            };
+            let exit_code = command.release_facts().and_then(|facts| facts.exit_code());
             let by = origin.caller.as_ref().map(|caller| caller.name.clone());
             let worker = self.workers.get(&allocation.worker).cloned();
             let lost_worker_removed = matches!(command, Command::RemoveWorker { .. })

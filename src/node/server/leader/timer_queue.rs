@@ -406,6 +406,7 @@ impl TimerQueue {
             | Event::Quota(_)
             | Event::Tick(_)
             | Event::Updated(_)
+            | Event::VacancyEnded(_)
             | Event::FeatureLevel(_)
             | Event::AccessToken { .. }
             | Event::Sizing(_)

@@ -83,10 +83,8 @@ impl AvoidedPlaces {
 
 impl ApplyObserver for AvoidedPlaces {
     fn applied(&self, origin: &Origin, command: &Command, _: &Applied, events: &[Event]) {
-        let has_succeeded = matches!(
-            command,
-            Command::Release { facts, .. } if facts.exit_code() == Some(0)
-        );
+        let has_succeeded =
+            command.release_facts().is_some_and(|facts| facts.exit_code() == Some(0));
         for event in events {
             match event {
                 Event::Queued(request) => self.record(&request.claims[0], origin.at),

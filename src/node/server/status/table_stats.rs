@@ -11,7 +11,8 @@ use std::time::Duration;
 use metrics::gauge;
 use portwarden_proto::v1;
 use portwarden_table::{
-    Allocation, Gpu, Pool, Quarantine, Revision, Site, Source, State, Usage, WorkerName, WorkerPhase,
+    Allocation, Gpu, Pool, Quarantine, Revision, Site, Source, State, Usage, WorkerName,
+    WorkerPhase,
 };
 use portwarden_util::spawn_blocking;
 use tokio::sync::Mutex;

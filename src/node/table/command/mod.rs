@@ -18,6 +18,7 @@ use portwarden_identity::Principal;
 use strum::{IntoStaticStr, VariantNames};
 
 use self::arguments::{Actor, Checkpoint, ReclaimReason, ReleaseFacts, StopKind, SuspectGpu};
+use crate::levels::FOR_GOOD_LEVEL;
 use crate::state::access_tokens::TokenHash;
 use crate::state::certificates::CertificateRecord;
 use crate::state::worker::WorkerPhase;
@@ -338,6 +339,19 @@ pub enum Command {
         lease: Option<LeaseId>,
         is_ready: bool,
     },
+    /// A [`Command::Release`] after which the slot keeps no place, even if the allocation has
+    /// already ended.
+    ReleaseForGood {
+        name: InstanceName,
+        facts: ReleaseFacts,
+    },
+    /// The same for a [`Command::Stop`].
+    StopForGood {
+        name: InstanceName,
+        token: Token,
+        reason: String,
+        kind: StopKind,
+    },
 }
 
 impl Command {
@@ -347,6 +361,28 @@ impl Command {
     /// The name of the variant in snake case, for metrics and traces.
     pub fn kind(&self) -> &'static str {
         self.into()
+    }
+
+    /// Returns the command that a cluster at this feature level gets instead. A release or a stop
+    /// must not fail only because it cannot be for good, since the vacancy soon expires anyway.
+    pub fn at_level(&self, level: u32) -> Command {
+        match self.clone() {
+            Command::ReleaseForGood { name, facts } if level < FOR_GOOD_LEVEL => {
+                Command::Release { name, facts }
+            }
+            Command::StopForGood { name, token, reason, kind } if level < FOR_GOOD_LEVEL => {
+                Command::Stop { name, token, reason, kind }
+            }
+            command => command,
+        }
+    }
+
+    /// The facts of a release of either kind.
+    pub fn release_facts(&self) -> Option<&ReleaseFacts> {
+        match self {
+            Command::Release { facts, .. } | Command::ReleaseForGood { facts, .. } => Some(facts),
+            _ => None,
+        }
     }
 
     /// A [`Command::Allocate`] with the default options, and without a known revision.

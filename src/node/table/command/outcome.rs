@@ -13,6 +13,7 @@ use crate::values::names::{InstanceName, Millis, Revision, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::request::{Departure, Request};
 use crate::values::sizing::Sizing;
+use crate::values::vacancy::Vacancy;
 
 /// The result of a command, and the revision of the table after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,6 +71,8 @@ pub enum Outcome {
     Stopping(Option<Arc<Allocation>>),
     /// The allocation that was freed; `None` if it no longer existed.
     Released(Option<Arc<Allocation>>),
+    /// The allocation no longer existed, and the command has ended the vacancy of its slot.
+    VacancyEnded,
     /// The allocation after the reported port was replaced.
     Swapped(Arc<Allocation>),
     /// The reported port could not be replaced, and the allocation keeps it.
@@ -128,6 +131,7 @@ impl Outcome {
             | Outcome::Clock(_)
             | Outcome::Released(None)
             | Outcome::Stopping(None)
+            | Outcome::VacancyEnded
             | Outcome::Lease(_)
             | Outcome::LeaseEnded(_)
             | Outcome::CheckpointLogged
@@ -204,6 +208,8 @@ pub enum Event {
     /// The time limit, the priority, the notice, the health or `worker_lost` of an allocation
     /// changed, or a part of its worker's spec that the API shows with it.
     Updated(Arc<Allocation>),
+    /// A release or a stop has ended a vacancy. Its other ends follow from other events.
+    VacancyEnded(Arc<Vacancy>),
 }
 
 impl Event {
@@ -233,6 +239,7 @@ impl Event {
             | Event::UidFenced(_)
             | Event::Quota(_)
             | Event::Tick(_)
+            | Event::VacancyEnded(_)
             | Event::Sizing(_) => None,
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::Command;
 use super::refusal::Refusal;
-use crate::levels::FEATURE_LEVEL_MIN;
+use crate::levels::{FEATURE_LEVEL_MIN, FOR_GOOD_LEVEL};
 use crate::values::claim::Claim;
 use crate::values::names::{InstanceName, Leader, LeaseId, Uid, WorkerName};
 
@@ -134,8 +134,10 @@ impl Command {
             Command::Collect { name, lease, .. } => {
                 (Urgent, Steady, 1, None, Instance(name, Some(*lease)))
             }
-            Command::Release { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
-            Command::Stop { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
+            Command::Release { name, .. }
+            | Command::ReleaseForGood { name, .. }
+            | Command::Stop { name, .. }
+            | Command::StopForGood { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
             Command::Unlist { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
             Command::SetHealth { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
             Command::SetLoopbackPorts { name, ports, .. } => {
@@ -208,6 +210,7 @@ impl Command {
             Command::RegisterWorker { spec, .. } => spec.extensions.feature_level(),
             Command::UpdateWorker { patch, .. } => patch.extensions.feature_level(),
             Command::SetQuota { quota, .. } => quota.extensions.feature_level(),
+            Command::ReleaseForGood { .. } | Command::StopForGood { .. } => FOR_GOOD_LEVEL,
             _ => FEATURE_LEVEL_MIN,
         }
     }

@@ -110,7 +110,8 @@ pub enum Refusal {
     #[error("cannot place {name}: what it needs is reserved for {}, which waits in the queue",
         .request.owner.qualify(.request.name()))]
     Reserved { name: InstanceName, request: Arc<Request> },
-    #[error("cannot place {name}: what it needs is reserved for {vacancy}")]
+    #[error("cannot place {name}: what it needs is reserved for {vacancy}; if that server will not \
+             return, release or stop {} for good", .vacancy.ended.name())]
     ReservedForRestart { name: InstanceName, vacancy: Arc<Vacancy> },
     #[error("cannot place {name}: the ports that it needs on worker {worker} are in use on worker \
              {}, which has the same address {}; give the workers separate ranges",
@@ -171,7 +172,8 @@ impl Refusal {
     /// Whether the claims lack only resources or their turn, so that they may wait.
     pub(crate) fn allows_waiting(&self) -> bool {
         use Refusal::{
-            NothingFits, OverQuota, Overloaded, PortsShared, Reserved, ReservedForRestart, WorkerNotReady,
+            NothingFits, OverQuota, Overloaded, PortsShared, Reserved, ReservedForRestart,
+            WorkerNotReady,
         };
         matches!(
             self,

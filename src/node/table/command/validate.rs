@@ -69,9 +69,14 @@ impl Command {
             Command::RemoveWorker { force: Some(reason), .. }
             | Command::Reclaim { ground: ReclaimReason::Gone { reason, .. }, .. }
             | Command::Stop { reason, .. }
+            | Command::StopForGood { reason, .. }
             | Command::Unlist { reason, .. }
             | Command::SetHealth { failure: Some(reason), .. }
             | Command::Release {
+                facts: ReleaseFacts { by: Releaser::Operator { reason }, .. },
+                ..
+            }
+            | Command::ReleaseForGood {
                 facts: ReleaseFacts { by: Releaser::Operator { reason }, .. },
                 ..
             } => check_text("reason", reason, REASON_MAX_BYTES),
@@ -91,6 +96,7 @@ impl Command {
             | Command::Attach { .. }
             | Command::TakeOver { .. }
             | Command::Release { .. }
+            | Command::ReleaseForGood { .. }
             | Command::Reclaim { .. }
             | Command::RevokeLease { .. }
             | Command::ExpireLease { .. }

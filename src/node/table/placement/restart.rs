@@ -39,7 +39,8 @@ impl QueueSearch<'_> {
             let worker = self.state.worker(&vacancy.ended.worker)?;
             let view =
                 views.entry(&worker.name).or_insert_with(|| self.restart_view(worker, own, budget));
-            let on_rivals = places.iter().filter(|at| self.state.are_rivals(&worker.name, &at.worker));
+            let on_rivals =
+                places.iter().filter(|at| self.state.are_rivals(&worker.name, &at.worker));
             for port in on_rivals.flat_map(|at| &at.ports) {
                 view.take_port(&claim.name, port.number);
             }

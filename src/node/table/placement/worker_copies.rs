@@ -112,7 +112,8 @@ pub(crate) fn place_among(
     loop {
         let plan = Plan::new(&cluster, claims, budget).map_err(|refused| refused.1)?;
         let mut taken = cluster.clone();
-        let places = plan.take(&mut taken, claims).into_iter().map(|(_, place)| place).collect_vec();
+        let places =
+            plan.take(&mut taken, claims).into_iter().map(|(_, place)| place).collect_vec();
 
         let repeated = repeated_ports(state, claims, &places);
         let Some(&(at, _)) = repeated.first() else { return Ok(places) };

@@ -236,10 +236,14 @@ impl Command {
                 change.take_over(name, *token, *lease, *force)
             }
             Command::Release { name, facts } => change.release(name, facts),
+            Command::ReleaseForGood { name, facts } => change.release_for_good(name, facts),
             Command::Collect { name, token, lease, runner } => {
                 change.collect(name, *token, *lease, runner)
             }
             Command::Stop { name, token, reason, kind } => change.stop(name, *token, reason, *kind),
+            Command::StopForGood { name, token, reason, kind } => {
+                change.stop_for_good(name, *token, reason, *kind)
+            }
             Command::Unlist { name, token, reason } => change.unlist(name, *token, reason),
             Command::SetHealth { name, token, failure } => {
                 change.set_health(name, *token, failure.as_deref())

@@ -17,6 +17,7 @@ mod certificates;
 pub(crate) mod change;
 pub(crate) mod cluster;
 mod confirm;
+mod for_good;
 mod leases;
 mod port_conflicts;
 mod quarantines;

@@ -89,7 +89,7 @@ impl Change<'_> {
         }
 
         let Some(held) = self.state.allocation(name).cloned() else {
-            return Ok(Outcome::Stopping(None));
+            return Ok(self.stop_ended(name, token, kind));
         };
         check_holder(&held, token)?;
         if kind == StopKind::Evict {
@@ -196,7 +196,7 @@ impl Change<'_> {
         facts: &ReleaseFacts,
     ) -> Result<Outcome, Refusal> {
         let Some(held) = self.state.allocation(name).cloned() else {
-            return Ok(Outcome::Released(None));
+            return self.release_ended(name, facts);
         };
         let why = facts.authorize(&held)?;
 

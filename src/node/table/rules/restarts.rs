@@ -177,7 +177,7 @@ impl Change<'_> {
     }
 
     /// Ends a vacancy without a restart. For the queue, this is the end of a job.
-    fn forfeit_vacancy(&mut self, slot: &OwnedSlot) {
+    pub(super) fn forfeit_vacancy(&mut self, slot: &OwnedSlot) {
         if let Some(vacancy) = self.end_vacancy(slot) {
             self.record_end(&vacancy.ended);
         }

@@ -60,6 +60,8 @@ pub(crate) struct Indexes {
     pub outgoing: OrdSet<(OwnedSlot, InstanceName)>,
     /// The vacancies on each worker that has any.
     pub vacancies_on: OrdMap<WorkerName, OrdSet<OwnedSlot>>,
+    /// The vacancies by each of their [names](Vacancy::names).
+    pub vacancies_named: OrdMap<String, OrdSet<OwnedSlot>>,
     /// The vacancies by their expiry on the cluster clock.
     pub vacancy_ends: OrdSet<(Millis, OwnedSlot)>,
     /// The preemptible allocations by gang.
@@ -166,6 +168,9 @@ impl Indexes {
     pub(crate) fn add_vacancy(&mut self, vacancy: &Vacancy) {
         self.vacancies_on.entry(vacancy.ended.worker.clone()).or_default().insert(vacancy.key());
         self.vacancy_ends.insert((vacancy.until, vacancy.key()));
+        for name in vacancy.names() {
+            self.vacancies_named.entry(name).or_default().insert(vacancy.key());
+        }
         self.count_usage(&vacancy.ended, true);
     }
 
@@ -176,6 +181,14 @@ impl Indexes {
             self.vacancies_on.remove(&vacancy.ended.worker);
         }
         self.vacancy_ends.remove(&(vacancy.until, vacancy.key()));
+        for name in vacancy.names() {
+            if let Some(slots) = self.vacancies_named.get_mut(&name) {
+                slots.remove(&vacancy.key());
+                if slots.is_empty() {
+                    self.vacancies_named.remove(&name);
+                }
+            }
+        }
         self.count_usage(&vacancy.ended, false);
     }
 
@@ -281,7 +294,8 @@ impl Indexes {
 
     /// The sites are ordered by their first ports. So if any of them overlap, two adjacent ones do.
     fn has_overlap_at(&self, address: &str) -> bool {
-        let all = addresses::at(&self.sites, address).merge(addresses::at(&self.advertised, address));
+        let all =
+            addresses::at(&self.sites, address).merge(addresses::at(&self.advertised, address));
         all.dedup().tuple_windows().any(|(low, high)| high.first <= low.last)
     }
 }

@@ -401,7 +401,10 @@ impl State {
     }
 
     /// The port ranges of all workers that have or advertise this address.
-    pub(crate) fn sites_at<'a>(&'a self, address: &str) -> impl Iterator<Item = &'a Site> + use<'a> {
+    pub(crate) fn sites_at<'a>(
+        &'a self,
+        address: &str,
+    ) -> impl Iterator<Item = &'a Site> + use<'a> {
         let Indexes { sites, advertised, .. } = &self.indexes;
         addresses::at(sites, address).chain(addresses::at(advertised, address))
     }

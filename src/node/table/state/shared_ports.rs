@@ -116,6 +116,7 @@ fn own_sites(worker: &Worker) -> Vec<Site> {
 /// Whether these disjoint sites contain all ports from `first` to `last` at the address.
 fn covers(sites: &[Site], address: &str, first: u16, last: u16) -> bool {
     let here = sites.iter().filter(|site| site.address == address);
-    let contained: usize = here.map(|site| (site.first.max(first)..=site.last.min(last)).len()).sum();
+    let contained: usize =
+        here.map(|site| (site.first.max(first)..=site.last.min(last)).len()).sum();
     contained == (first..=last).len()
 }

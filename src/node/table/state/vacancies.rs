@@ -32,6 +32,15 @@ impl State {
         slots.map(|slot| &self.vacancies[slot])
     }
 
+    /// The vacancies that have this name among their [names](Vacancy::names).
+    pub(crate) fn vacancies_named<'a>(
+        &'a self,
+        name: &InstanceName,
+    ) -> impl Iterator<Item = &'a Arc<Vacancy>> + use<'a> {
+        let slots = self.indexes.vacancies_named.get(name.as_str()).into_iter().flatten();
+        slots.map(|slot| &self.vacancies[slot])
+    }
+
     /// Adds a vacancy for a slot that has none.
     pub(crate) fn put_vacancy(&mut self, vacancy: Arc<Vacancy>) {
         self.indexes.add_vacancy(&vacancy);

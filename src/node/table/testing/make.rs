@@ -646,3 +646,14 @@ pub fn rebuilt(state: &State) -> Result<State, String> {
     }
     builder.finish()
 }
+
+/// Makes a release or a stop one for good.
+pub fn for_good(command: Command) -> Command {
+    match command {
+        Command::Release { name, facts } => Command::ReleaseForGood { name, facts },
+        Command::Stop { name, token, reason, kind } => {
+            Command::StopForGood { name, token, reason, kind }
+        }
+        other => panic!("{} cannot be for good", other.kind()),
+    }
+}

@@ -140,6 +140,7 @@ fn may_end(vacancy: &Vacancy, event: &Event) -> bool {
         }
         Event::Released { allocation, .. } => is_in_slot(vacancy, allocation),
         Event::Worker(worker) => worker.name == ended.worker,
+        Event::VacancyEnded(given_up) => **given_up == *vacancy,
         Event::WorkerRemoved(name) => *name == ended.worker,
         _ => false,
     }

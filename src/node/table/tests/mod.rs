@@ -239,6 +239,7 @@ fn answer(outcome: &Result<Outcome, Refusal>) -> String {
         Ok(Outcome::Lease(lease)) => format!("lease {}", lease.id),
         Ok(Outcome::LeaseEnded(lease)) => format!("ended {}", lease.is_some()),
         Ok(Outcome::Released(a)) => format!("released {}", a.is_some()),
+        Ok(Outcome::VacancyEnded) => "vacancy ended".into(),
         Ok(Outcome::Swapped(a)) => format!("swapped {}", describe_allocation(a)),
         Ok(Outcome::Reclaimed { allocation, .. }) => format!("reclaimed {}", allocation.name()),
         Ok(Outcome::CheckpointLogged) => "noted".into(),

@@ -304,6 +304,10 @@ impl Model {
                 }
                 Ok("stopping true")
             }
+            // The slots of the model have only ports, and so keep no place.
+            Command::ReleaseForGood { .. } | Command::StopForGood { .. } => {
+                self.run(&command.at_level(FOR_GOOD_LEVEL - 1))
+            }
             Command::Unlist { name, token, .. } => {
                 let held = self.owned(name, token.0)?;
                 held.draining |= held.stop.is_none();

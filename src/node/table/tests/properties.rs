@@ -737,6 +737,7 @@ fn is_in_table(
             | Outcome::CheckpointLogged
             | Outcome::Waiting(_)
             | Outcome::Cancelled
+            | Outcome::VacancyEnded
             | Outcome::Dispatched
             | Outcome::QuotaSet
             | Outcome::LoopbackPortsSet

@@ -41,7 +41,8 @@ const RESULTS: [&str; 17] = [
 ];
 
 /// The same for the sequences with services.
-const RESTART_RESULTS: [&str; 13] = [
+const RESTART_RESULTS: [&str; 14] = [
+    "given up",
     "restarted from the queue",
     "slot granted",
     "slot_filled",
@@ -73,6 +74,10 @@ enum Op {
     Crash(usize),
     /// This caller asks an allocation with a slot to end.
     StopServer(usize, &'static str, StopKind),
+    /// The owner stops an allocation with a slot for good, or with `true` releases it so.
+    Retire(usize, bool),
+    /// The owner of a vacancy releases its last allocation again, for good.
+    GiveUp(usize),
     Release(usize),
     /// Releases an allocation whose instance may still run.
     Abandon(usize),
@@ -258,6 +263,8 @@ fn any_op_with_services() -> impl Strategy<Value = Op> {
         12 => (0..64_usize).prop_map(Op::Crash),
         8 => (0..64_usize).prop_map(Op::Restart),
         8 => (0..64_usize).prop_map(Op::RollOut),
+        3 => (0..64_usize, any::<bool>()).prop_map(|(n, releases)| Op::Retire(n, releases)),
+        2 => (0..64_usize).prop_map(Op::GiveUp),
         3 => select(vec![WorkerPhase::Lost, WorkerPhase::Ready])
             .prop_map(|phase| Op::As(agent_phase(phase).into())),
         5 => (0..64_usize).prop_map(Op::Confirm),
@@ -285,10 +292,12 @@ impl Op {
     fn origin(&self, state: &State) -> Origin {
         let caller = match self {
             Op::Submit { owner, .. } | Op::StopServer(_, owner, _) => Some(*owner),
-            Op::Restart(n) => {
+            Op::Restart(n) | Op::GiveUp(n) => {
                 nth(state.vacancies(), *n).and_then(|vacancy| vacancy.ended.grant.by.as_deref())
             }
-            Op::RollOut(n) => nth_server(state, *n).and_then(|held| held.grant.by.as_deref()),
+            Op::RollOut(n) | Op::Retire(n, _) => {
+                nth_server(state, *n).and_then(|held| held.grant.by.as_deref())
+            }
             _ => None,
         };
         caller.map_or(ORIGIN, origin_of)
@@ -331,6 +340,14 @@ impl Op {
             Op::StopServer(n, _, kind) => {
                 let (name, token) = server(n).map(|held| (held.name().clone(), held.token))?;
                 Command::Stop { name, token, reason: String::new(), kind: *kind }
+            }
+            Op::Retire(n, releases) => {
+                let (name, token) = server(n).map(|held| (held.name().as_str(), held.token))?;
+                for_good(if *releases { release(name, token) } else { stop(name, token, "") })
+            }
+            Op::GiveUp(n) => {
+                let ended = &nth(state.vacancies(), *n)?.ended;
+                for_good(release(ended.name().as_str(), ended.token))
             }
             Op::Release(n) => held(n).map(|(name, held)| release(name, held.token))?,
             Op::Abandon(n) => held(n).map(|(_, held)| reclaim_unconfirmed(held))?,
@@ -421,6 +438,7 @@ impl Run {
             }
             Event::Updated(_) => Some("updated"),
             Event::Overdue(_) => Some("overdue"),
+            Event::VacancyEnded(_) => Some("given up"),
             _ => None,
         });
         for result in events.map(String::from).chain(outcome.is_err().then(|| answer(&outcome))) {

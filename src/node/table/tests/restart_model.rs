@@ -9,7 +9,7 @@ const MINUTE_MS: u64 = 60_000;
 
 #[derive(Default)]
 pub(super) struct Servers {
-    /// The allocations that the cluster or another person has asked to end.
+    /// The allocations that the cluster or another person has asked to end, or anybody for good.
     stopped_by_others: BTreeSet<InstanceName>,
     starts: BTreeMap<InstanceName, Start>,
 }
@@ -25,6 +25,9 @@ struct Start {
 impl Servers {
     /// Notes a command that asks allocations to end. `state` is the table before it.
     pub(super) fn note_stop(&mut self, state: &State, origin: &Origin, command: &Command) {
+        if let Command::StopForGood { name, .. } | Command::ReleaseForGood { name, .. } = command {
+            self.stopped_by_others.insert(name.clone());
+        }
         if let Command::Stop { name, kind, .. } = command
             && let Some(held) = state.allocation(name)
         {

@@ -13,7 +13,7 @@
 //!   `agent:` and `operator:` send it as an identified caller with this role. `unix_ann:` is the
 //!   Unix user ann. Any other prefix is the name of a scheduler.
 //! - The tag `[gang]` keeps the claim of an `allocate`, and sends it together with that of the next
-//!   one.
+//!   one. The tag `[for_good]` makes a `release` or a `stop` one for good.
 //!
 //! Each command passes the checks of [`Table`]. It prints its outcome, and below it the revision
 //! and the events. The events of the `Dispatch` commands that follow it come next.
@@ -589,6 +589,7 @@ impl goldenscript::Runner for Runner {
             }
             Line::Show => return Ok(describe_table(state)?),
         };
+        let command = if context.tags.contains("for_good") { for_good(command) } else { command };
         let name = &context.prefix.as_deref().unwrap_or_default().replace("unix_", "unix:");
         self.apply(&Origin { caller: role.map(|role| caller(name, role)), ..ORIGIN }, command)
     }
@@ -657,6 +658,7 @@ fn describe_event(event: &Event) -> String {
             });
             format!("{} {}{}", request.name(), status(request), places.collect::<String>())
         }
+        Event::VacancyEnded(vacancy) => format!("no place for {vacancy}"),
         Event::UidFenced(name) => format!("fenced {name}"),
         Event::Overdue(held) => format!("overdue {}", held.name()),
         Event::Quota(owner) => format!("quota {}", owner.as_ref().map_or("default", Owner::as_str)),

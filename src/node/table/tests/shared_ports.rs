@@ -78,7 +78,8 @@ fn any_op() -> impl Strategy<Value = Op> {
 impl Op {
     fn command(&self, state: &State, lease: LeaseId) -> Option<Command> {
         let name = |i: usize| format!("r{}-{i}", state.revision);
-        let held = |n: &usize| state.allocations_after(None).nth(n % state.allocation_count().max(1));
+        let held =
+            |n: &usize| state.allocations_after(None).nth(n % state.allocation_count().max(1));
         Some(match self {
             Op::Submit(claims, in_slots, waits) => {
                 let named = claims.iter().enumerate().map(|(i, claim)| {
@@ -99,7 +100,9 @@ impl Op {
             Op::Release(n) => held(n).map(|held| release(held.name().as_str(), held.token))?,
             Op::Conflict(n) => held(n)
                 .map(|held| report(held.name().as_str(), held.token, 0, held.ports[0].number))?,
-            Op::Adopt(on, number) => allocate(&[claim(&name(0), on).specific(*number).adopts("b1")]),
+            Op::Adopt(on, number) => {
+                allocate(&[claim(&name(0), on).specific(*number).adopts("b1")])
+            }
             Op::Sample => {
                 let pool = &state.worker(&worker("w0"))?.pools[0];
                 clear("w0", &Vec::from_iter(pool.first()..=pool.last()), state.revision)

@@ -98,8 +98,9 @@ extensions! {
     /// table has its feature level.
     pub struct AllocationExtensions {
         1 => restart: Arc<Restart>, since FEATURE_LEVEL_MIN;
-        /// Whether all requests to end have come from the owner or the holder, so that the slot
-        /// keeps its place. The stop mark cannot show this, because it stores only one request.
+        /// Whether all requests to end have come from the owner or the holder, and none was for
+        /// good, so that the slot keeps its place. The stop mark cannot show this, because it
+        /// stores only one request.
         2 => is_own_stop: bool, since FEATURE_LEVEL_MIN;
     }
 }

@@ -39,6 +39,13 @@ impl Vacancy {
         (self.ended.owner.clone(), self.slot().clone())
     }
 
+    /// The names under which a caller can know the vacancy: that of the allocation, and that of the
+    /// slot, also with the owner in front as in messages.
+    pub(crate) fn names(&self) -> [String; 3] {
+        let slot = self.slot();
+        [self.ended.name().to_string(), slot.to_string(), self.ended.owner.qualify(slot)]
+    }
+
     /// Whether a claim with these GPUs of the same worker takes at most what the vacancy has.
     pub(crate) fn covers(&self, claim: &Claim, gpus: &[HeldGpu]) -> bool {
         let ended = &self.ended;
@@ -76,7 +83,7 @@ impl Allocation {
             && !self.claim.has_only_ports()
             && !self.grant.preemptible
             && !self.grant.backfilled
-            && (self.stop.is_none() || self.extensions.is_own_stop == Some(true))
+            && self.extensions.is_own_stop.unwrap_or(self.stop.is_none())
     }
 
     /// The cluster clock since which the slot has had no working server, if this allocation ends

@@ -5,14 +5,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_client::Client;
+use portwarden_jobs::names::User;
 use portwarden_jobs::{Connection, JobError, StopReport, Submission, Targets};
 use serde_json::json;
+use tonic::Code;
 
 use crate::error::timed_out;
 use crate::globals::Globals;
 use crate::output::Format;
 use crate::targets::TargetFlags;
-use crate::{account, output, parse};
+use crate::{account, output, parse, places};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
@@ -34,6 +37,10 @@ A request that still waits leaves the queue at once. Without a name, the command
 stops everything that matches the other flags and that you can change. It shows
 them and asks first; scripts must pass --yes.
 
+A slot keeps its GPUs for half a minute, so that its server can restart. It does
+not with --for-good, or if you stop the server of another owner. To end a place
+that is already kept, name the slot or its last server.
+
 The command changes no job of another cluster. But if the cluster of a job that
 you name is gone, it gives the job up, and ends its program on this machine. The
 exit code is 6 if the program may still run on another one.
@@ -49,6 +56,9 @@ pub struct Args {
     /// lease, and 1m more]
     #[arg(long, value_name = "DURATION", value_parser = parse::wait)]
     wait: Option<Duration>,
+    /// The server will not restart, so its slot keeps no place
+    #[arg(long)]
+    for_good: bool,
     #[command(flatten)]
     targets: TargetFlags,
 }
@@ -57,17 +67,59 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.admin_client().await?;
     let user = account::user(&globals, &client).await?;
     let connect = |stored: &Connection| globals.client_of(stored).ok();
-    let targets = match &args.targets.names[..] {
-        [] => args.targets.find(&client, &user, "Stop them?", globals.output).await?,
-        names => Targets::named_to_stop(&client, &user, names, connect).await?,
+    if args.for_good {
+        places::note_if_unsupported(&client).await;
+    }
+
+    let (targets, ended_places) = match &args.targets.names[..] {
+        [] => (args.targets.find(&client, &user, "Stop them?", globals.output).await?, Vec::new()),
+        names => find_named(&client, &user, names, args.for_good, connect).await?,
+    };
+    let report =
+        targets.stop(&client, &args.reason, args.for_good, args.wait, output::note).await?;
+    print(globals.output, report, &ended_places)
+}
+
+/// Finds the targets with these names. A name that stands for none may be that of a kept place. No
+/// request lists these places, so the function tries to end them, and returns the names of those.
+async fn find_named(
+    client: &Client,
+    user: &User,
+    names: &[String],
+    for_good: bool,
+    connect: impl Fn(&Connection) -> Option<Client>,
+) -> Result<(Targets, Vec<String>), JobError> {
+    let absence = match Targets::named_to_stop(client, user, names, &connect).await {
+        Err(error) if is_absence(&error) => error,
+        found => return Ok((found?, Vec::new())),
     };
 
-    let report = targets.stop(&client, &args.reason, args.wait, output::note).await?;
-    print(globals.output, report)
+    let (mut ended, mut others) = (Vec::new(), Vec::new());
+    for name in names {
+        match places::stop(client, user, name, for_good).await? {
+            Some(place) => ended.push(place),
+            None => others.push(name.clone()),
+        }
+    }
+    if ended.is_empty() {
+        return Err(absence);
+    }
+
+    let targets = Targets::named_to_stop(client, user, &others, &connect).await;
+    let note_ends = |_: &JobError| output::note(&places::describe_end(&ended.join(", ")));
+    Ok((targets.inspect_err(note_ends)?, ended))
+}
+
+fn is_absence(error: &JobError) -> bool {
+    match error {
+        JobError::Absent(_) => true,
+        JobError::Cluster(error) => error.code() == Some(Code::NotFound),
+        _ => false,
+    }
 }
 
 /// Prints the names, grouped by their result. It is an error if some jobs may run or start.
-fn print(format: Format, report: StopReport) -> anyhow::Result<()> {
+fn print(format: Format, report: StopReport, ended_places: &[String]) -> anyhow::Result<()> {
     let StopReport { stopped, stopping, overdue, unreached, unrecorded, submitted } = report;
     let may_return = unrecorded.first().map(|(_, error)| {
         let names = unrecorded.iter().map(|(name, _)| name.clone()).collect_vec();
@@ -82,11 +134,13 @@ fn print(format: Format, report: StopReport) -> anyhow::Result<()> {
         return Err(timed_out(format!("still waiting for {waits}")));
     }
 
-    output::print(format, &json!({ "stopped": stopped, "stopping": stopping }), || {
+    let json = json!({ "stopped": stopped, "stopping": stopping, "ended_places": ended_places });
+    output::print(format, &json, || {
         let stopped = summarize(&stopped, &submitted).map(|name| format!("stopped {name}"));
         let stopping = summarize(&stopping, &submitted).map(|name| format!("asked {name} to stop"));
         let given_up = summarize(&unreached, &submitted).map(|name| format!("gave up {name}"));
-        let lines = stopped.chain(stopping).chain(given_up).join("\n");
+        let ended = ended_places.iter().map(|name| places::describe_end(name));
+        let lines = stopped.chain(stopping).chain(given_up).chain(ended).join("\n");
         if lines.is_empty() { "no allocation is selected".into() } else { lines }
     })?;
 

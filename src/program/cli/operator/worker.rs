@@ -558,6 +558,7 @@ async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Resul
             client,
             &held,
             &reason,
+            false,
             |_| v1::stop_request::Kind::Evict,
             output::note,
         )

@@ -12,7 +12,7 @@ use clap::ArgGroup;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use portwarden_client::{Client, ClientError};
 use portwarden_jobs::Targets;
-use portwarden_jobs::names::find_to_change;
+use portwarden_jobs::names::{User, find_to_change};
 use portwarden_proto::v1::release_request::Authority;
 use portwarden_proto::{Precondition, v1};
 use portwarden_table::InstanceName;
@@ -23,7 +23,7 @@ use crate::everyday::list::{self, SELECTION, SelectionFlags};
 use crate::globals::Globals;
 use crate::output::{Format, json_objects};
 use crate::targets::ask;
-use crate::{account, output, parse};
+use crate::{account, output, parse, places};
 
 /// Number of release requests in flight at the same time.
 const RELEASES_AT_ONCE_MAX: usize = 32;
@@ -48,6 +48,10 @@ GPUs or host memory is LINGERING until the agent has seen the instance end. So i
 each grant of `portwarden run`. Use --now if you know that the instance has
 ended, for example because its machine is dead.
 To end a program of `portwarden run`, use `portwarden stop`.
+
+A slot keeps its GPUs for half a minute, so that its server can restart. It does
+not with --for-good or --force. Both also end a place that is already kept, and
+--force accepts the name of the slot.
 
 Without a name, the command releases every allocation that matches the other
 flags. It shows them and asks first; scripts must pass --yes. It keeps an
@@ -79,6 +83,9 @@ pub struct Args {
     /// Free the GPUs and host memory at once; the instance must have ended
     #[arg(long)]
     now: bool,
+    /// The server will not restart, so its slot keeps no place
+    #[arg(long)]
+    for_good: bool,
     /// Only show what would be released
     #[arg(long, conflicts_with = "name")]
     dry_run: bool,
@@ -94,34 +101,33 @@ json_objects! {
     Released(r: v1::ReleaseResponse) {
         released,
         allocation: r.allocation.as_ref().map(output::Allocation),
-        revision, lingering,
+        revision, lingering, place_ended,
     }
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client =
         if args.token.is_some() { globals.client()? } else { globals.admin_client().await? };
+    if args.for_good {
+        places::note_if_unsupported(&client).await;
+    }
     let Some(name) = args.name.clone() else {
-        return release_selected(&client, args, globals.output).await;
+        return release_selected(&client, &args, globals.output).await;
     };
 
-    // A token belongs to exactly the name with which it was granted.
-    let name = match args.token {
-        Some(_) => name,
-        None => {
-            find_to_change(&client, &account::user(&globals, &client).await?, &name).await?.name
+    let (name, response) = match args.token {
+        // A token belongs to exactly the name with which it was granted.
+        Some(token) => {
+            let request = args.request(&name, Authority::Token(token));
+            (name, client.release_with(request).await.map_err(fenced_by(token))?)
         }
-    };
-
-    let force = Authority::Force(v1::Force { reason: args.reason });
-    let request = request(&name, args.token.map_or(force, Authority::Token), args.now);
-    let response = match args.token {
-        Some(token) => client.release_with(request).await.map_err(fenced_by(token))?,
-        None => client.release_with(request).await?,
+        None => force(&client, &account::user(&globals, &client).await?, &name, &args).await?,
     };
 
     output::print(globals.output, &Released(&response), || {
-        if !response.released {
+        if response.place_ended {
+            places::describe_end(&name)
+        } else if !response.released {
             format!("{name} has no allocation: it was released before, or never allocated")
         } else if response.lingering {
             format!("released {name}; {LINGERS}")
@@ -131,10 +137,38 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     })
 }
 
-fn request(name: &str, authority: Authority, now: bool) -> v1::ReleaseRequest {
-    let name = name.into();
-    let authority = Some(authority);
-    v1::ReleaseRequest { name, authority, closed: false, may_run: !now, now, exit_code: None }
+/// Releases the allocation that a name stands for by force, and returns its full name.
+async fn force(
+    client: &Client,
+    user: &User,
+    name: &str,
+    args: &Args,
+) -> anyhow::Result<(String, v1::ReleaseResponse)> {
+    let release = |name: &str| {
+        let force = Authority::Force(v1::Force { reason: args.reason.clone() });
+        client.release_with(args.request(name, force))
+    };
+    let found = find_to_change(client, user, name).await?;
+
+    // A kept place is in no list, so the search cannot have found the user's own one.
+    let own = user.name_for_claim(name);
+    if found.is_empty() && own != found.name {
+        let response = release(&own).await?;
+        if response.released || response.place_ended {
+            return Ok((own, response));
+        }
+    }
+
+    let response = release(&found.name).await?;
+    Ok((found.name, response))
+}
+
+impl Args {
+    fn request(&self, name: &str, authority: Authority) -> v1::ReleaseRequest {
+        let &Args { now, for_good, .. } = self;
+        let (name, authority) = (name.into(), Some(authority));
+        v1::ReleaseRequest { name, authority, may_run: !now, now, for_good, ..Default::default() }
+    }
 }
 
 /// The JSON of a release by selection: the names of the allocations, grouped by the result.
@@ -147,22 +181,19 @@ struct ReleasedMany {
     kept: Vec<String>,
 }
 
-async fn release_selected(
-    client: &Client,
-    Args { selection, dry_run, yes, now, .. }: Args,
-    format: Format,
-) -> anyhow::Result<()> {
-    let held = selection.to_selection(false).changeable(client).await?;
+async fn release_selected(client: &Client, args: &Args, format: Format) -> anyhow::Result<()> {
+    let held = args.selection.to_selection(false).changeable(client).await?;
     let found = Targets { held, ..Targets::default() };
-    if dry_run {
+    if args.dry_run {
         return list::print(format, &found.held);
     }
-    if !yes {
+    if !args.yes {
         ask(&found, "Release them?", format)?;
     }
 
     let calls = found.held.iter().map(|held| async move {
-        Ok::<_, ClientError>((held.name.clone(), release_as_listed(client, held, now).await?))
+        let request = args.request(&held.name, Authority::Token(held.token));
+        Ok::<_, ClientError>((held.name.clone(), release_as_listed(client, request).await?))
     });
     let mut done = ReleasedMany::default();
     let mut results = stream::iter(calls).buffered(RELEASES_AT_ONCE_MAX);
@@ -198,10 +229,9 @@ async fn release_selected(
 /// since, and is kept.
 async fn release_as_listed(
     client: &Client,
-    held: &v1::Allocation,
-    now: bool,
+    request: v1::ReleaseRequest,
 ) -> Result<Option<v1::ReleaseResponse>, ClientError> {
-    match client.release_with(request(&held.name, Authority::Token(held.token), now)).await {
+    match client.release_with(request).await {
         Ok(response) => Ok(Some(response)),
         Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => Ok(None),
         Err(error) => Err(error),
@@ -222,13 +252,15 @@ mod tests {
         let listed = client.list(v1::ListRequest::default()).await.unwrap().items;
         let [held] = listed.as_slice() else { panic!("{listed:?}") };
         client.release(&held.name, held.token).await.unwrap();
+        let (name, authority) = (held.name.clone(), Some(Authority::Token(held.token)));
+        let request = v1::ReleaseRequest { name, authority, ..Default::default() };
         assert!(
-            release_as_listed(&client, held, false).await.unwrap().is_some(),
+            release_as_listed(&client, request.clone()).await.unwrap().is_some(),
             "already released"
         );
         let newer = v1::Claim { uid: "newer".into(), ..claim(&held.name) };
         client.allocate(vec![newer]).await.unwrap();
-        assert_eq!(release_as_listed(&client, held, false).await.unwrap(), None);
+        assert_eq!(release_as_listed(&client, request).await.unwrap(), None);
         assert_eq!(client.list(v1::ListRequest::default()).await.unwrap().items.len(), 1);
     }
 }

@@ -90,11 +90,12 @@ impl Targets {
     }
 
     /// Stops the targets. Without `wait`, it waits as long as a holder renews its lease, and a
-    /// minute more.
+    /// minute more. With `for_good`, their slots keep no places.
     pub async fn stop(
         mut self,
         client: &Client,
         reason: &str,
+        for_good: bool,
         wait: Option<Duration>,
         note: fn(&str),
     ) -> Result<StopReport> {
@@ -124,8 +125,8 @@ impl Targets {
         }
         let found =
             self.held.into_iter().chain(granted).unique_by(|held| held.name.clone()).collect_vec();
-        let mut left =
-            mark_to_stop(client, &found, reason, |held| kind_for(held.array()), note).await?;
+        let kind_of = |held: &v1::Allocation| kind_for(held.array());
+        let mut left = mark_to_stop(client, &found, reason, for_good, kind_of, note).await?;
 
         give_up_lost_jobs(&mut left, note);
         if wait != Some(Duration::ZERO) {
@@ -221,12 +222,15 @@ pub async fn mark_to_stop(
     client: &Client,
     found: &[v1::Allocation],
     reason: &str,
+    for_good: bool,
     kind_for: impl Fn(&v1::Allocation) -> Kind,
     note: fn(&str),
 ) -> Result<Marked, ClientError> {
     let mut marked = Marked::new();
     for held in found {
-        match client.stop_as(kind_for(held), &held.name, held.token, reason).await {
+        let (name, token, kind) = (held.name.clone(), held.token, kind_for(held).into());
+        let request = v1::StopRequest { name, token, reason: reason.into(), kind, for_good };
+        match client.stop_with(request).await {
             Ok(answer) => {
                 if let Some(held) = answer.allocation {
                     marked.insert(held.name.clone(), held);

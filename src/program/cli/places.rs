@@ -1,0 +1,47 @@
+//! The parts of `stop` and `release` that concern the place which a slot keeps for a restart.
+
+use itertools::Itertools as _;
+use portwarden_client::{Client, ClientError};
+use portwarden_jobs::names::User;
+use portwarden_proto::{Precondition, v1};
+use portwarden_table::FOR_GOOD_LEVEL;
+
+use crate::output;
+
+/// Stops the place of an ended allocation or of a slot. Returns its full name if it has ended.
+pub async fn stop(
+    client: &Client,
+    user: &User,
+    name: &str,
+    for_good: bool,
+) -> Result<Option<String>, ClientError> {
+    for name in [user.own(name), name.into()].into_iter().dedup() {
+        let request = v1::StopRequest { name: name.clone(), for_good, ..Default::default() };
+        match client.stop_with(request).await {
+            Ok(response) if response.place_ended => return Ok(Some(name)),
+            Ok(_) => {}
+            // An allocation or a waiting request has the name.
+            Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => break,
+            // An ordinary stop need not mean a place, so the name counts as absent.
+            Err(ClientError::Refused(_)) if !for_good => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+pub fn describe_end(name: &str) -> String {
+    format!("ended the place that was kept for the restart of {name}")
+}
+
+/// Tells the user if the cluster ignores `--for-good`. The command itself reports an outage.
+pub async fn note_if_unsupported(client: &Client) {
+    if let Ok(v1::StatusResponse { feature_level: level @ 1..FOR_GOOD_LEVEL, .. }) =
+        client.status().await
+    {
+        output::note(&format!(
+            "--for-good needs feature level {FOR_GOOD_LEVEL}, and the cluster has {level}, so a \
+             slot keeps its place for half a minute; `portwarden status` shows how to raise it"
+        ));
+    }
+}
