@@ -230,7 +230,7 @@ def reconcile(pw: Client, service: Service, memory: Memory, lease: int) -> None:
     with reporting_errors("rollout"):
         for held in to_heal(service, servers, memory) or to_retire(service, servers, memory):
             reason = "unhealthy" if held.state == "UNHEALTHY" else "surplus or outdated"
-            pw.stop(held, reason)
+            pw.stop(held, reason, for_good=held.slot not in service.slots)
             print(f"stopping {held.name}: {reason}", flush=True)
 
     for held in servers:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from fake import Fake
+from fake import Fake, problem
 from nodes import READY_TIMEOUT, Cluster, running
 
 from portwarden_client import (
@@ -154,3 +154,30 @@ def test_claim_that_fits_needs_no_new_feature(node: Fake) -> None:
         with pytest.raises(ValueError, match="needs a slot"):
             pw.ensure(Claim("web", gpus=1), wait=1)
     assert "waitLease" not in str(node.requests)
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+@pytest.mark.parametrize("call", ["release", "stop"])
+def test_end_for_good_frees_the_gpu_for_another_slot(
+    cluster: Cluster, call: str, has_ended: bool
+) -> None:
+    with Client(cluster.endpoints, timeout=READY_TIMEOUT) as pw:
+        old, new = pw.allocate(WEB), Claim(slot="api", gpus=1)
+        if has_ended:
+            pw.release(old)
+            with pytest.raises(NoCapacity):
+                pw.allocate(new)
+
+        getattr(pw, call)(old, for_good=True)
+        pw.release(old)
+        pw.allocate(new)
+
+
+def test_end_for_good_is_an_ordinary_one_on_a_node_without_the_field(node: Fake) -> None:
+    with Client(node.url) as pw:
+        held = pw.allocate(Claim("web", ports=1))
+        node.answers["Allocator/Release"].append(problem("invalid_argument"))
+        assert pw.release(held, for_good=True)
+
+    sent = [request for method, request in node.requests if method == "Allocator/Release"]
+    assert ["forGood" in request for request in sent] == [True, False]

@@ -107,6 +107,11 @@ class AllocationsResponse:
 
 
 @dataclass(frozen=True)
+class StatusResponse:
+    feature_level: int = 0
+
+
+@dataclass(frozen=True)
 class WorkerResponse:
     worker: Worker = field(default_factory=Worker)
 
@@ -200,6 +205,7 @@ GET = Method("Allocator/Get", Effect.READ, AllocationResponse)
 LIST = Method("Allocator/List", Effect.READ, AllocationsResponse)
 EXPLAIN = Method("Allocator/Explain", Effect.READ, Explanation)
 CALLER = Method("Cluster/ListMembers", Effect.READ, CallerResponse)
+STATUS = Method("Cluster/Status", Effect.READ, StatusResponse)
 WORKER_GET = Method("Workers/Get", Effect.READ, WorkerResponse)
 WORKER_LIST = Method("Workers/List", Effect.READ, WorkersResponse)
 WORKER_LIST_USAGE = Method("Workers/ListUsage", Effect.READ, UsageResponse)

@@ -208,17 +208,29 @@ class Client:
         exit_code: int | None = None,
         may_run: bool = False,
         ended: bool = False,
+        for_good: bool = False,
     ) -> bool:
         """Ends an allocation after its instance has ended. Returns false if it did not exist."""
         return run(
             self._core.release(
-                allocation, closed=closed, exit_code=exit_code, may_run=may_run, ended=ended
+                allocation,
+                closed=closed,
+                exit_code=exit_code,
+                may_run=may_run,
+                ended=ended,
+                for_good=for_good,
             )
         )
 
-    def stop(self, allocation: Allocation | WaitingRequest | str, reason: str = "") -> None:
+    def stop(
+        self,
+        allocation: Allocation | WaitingRequest | str,
+        reason: str = "",
+        *,
+        for_good: bool = False,
+    ) -> None:
         """Asks the holder of an allocation to end its instance, and does not wait for that."""
-        run(self._core.stop(allocation, reason))
+        run(self._core.stop(allocation, reason, for_good=for_good))
 
     def unlist(self, allocation: Allocation, reason: str = "") -> None:
         """Takes an instance out of service discovery for good, without asking it to end."""
@@ -267,6 +279,10 @@ class Client:
     def workers(self, *, selector: str = "") -> Listing[Worker]:
         """Returns all workers whose labels match, in order of name."""
         return run(self._core.workers(selector=selector))
+
+    def feature_level(self) -> int:
+        """Returns the feature level of the cluster, which an operator raises after an upgrade."""
+        return run(self._core.feature_level())
 
     def usage(self, *, selector: str = "") -> Listing[WorkerUsage]:
         """Returns the reserved and the quarantined GPUs of all workers whose labels match."""

@@ -590,6 +590,7 @@ class Core(Generic[E]):
         exit_code: int | None = None,
         may_run: bool = False,
         ended: bool = False,
+        for_good: bool = False,
     ) -> bool:
         """Ends an allocation after its instance has ended. Returns false if it did not exist.
 
@@ -602,7 +603,8 @@ class Core(Generic[E]):
         - `closed`: you have bound the ports, so the agent need not check that they are closed.
         - `exit_code`: for the history. With any handle but the caller's own `pid`, it is
           recorded only together with `ended`.
-        - `may_run`: the agent must check the end in any case. It overrides the other arguments.
+        - `may_run`: the agent must check the end in any case. It overrides the arguments above.
+        - `for_good`: as for `stop`.
         """
         deadline = self._caller.deadline()
         request = self._release_request(allocation, closed, may_run, ended)
@@ -612,10 +614,24 @@ class Core(Generic[E]):
         if has_exit_code and (request["now"] or not await self._has_handle(allocation)):
             request["exitCode"] = exit_code
 
-        response = await self._caller.call(calls.RELEASE, request, deadline)
+        response = await self._send_end(calls.RELEASE, request, for_good, deadline)
         self._handles.forget(allocation.name, allocation.token)
         self._revision.record(response.revision)
         return response.released
+
+    async def _send_end(
+        self,
+        method: calls.Method[calls.AllocationResponse],
+        request: dict[str, Any],
+        for_good: bool,
+        deadline: float,
+    ) -> calls.AllocationResponse:
+        if for_good:
+            # A node of 0.7.0 refuses the field, and its cluster would ignore it anyway. Any other
+            # invalid request fails again below.
+            with contextlib.suppress(errors.InvalidRequest):
+                return await self._caller.call(method, {**request, "forGood": True}, deadline)
+        return await self._caller.call(method, request, deadline)
 
     def _release_request(
         self,
@@ -639,7 +655,13 @@ class Core(Generic[E]):
             return False
         return handle is not None
 
-    async def stop(self, allocation: Allocation | WaitingRequest | str, reason: str = "") -> None:
+    async def stop(
+        self,
+        allocation: Allocation | WaitingRequest | str,
+        reason: str = "",
+        *,
+        for_good: bool = False,
+    ) -> None:
         """Asks the holder of an allocation to end its instance, and does not wait for that.
 
         The holder sees it in `Held.stopping`, or as the event `stopping` of a watch. A waiting
@@ -647,9 +669,12 @@ class Core(Generic[E]):
 
         A name means its current holder, or raises `NotFound`. As on the command line, `train`
         finds `alice/train` for the Unix user alice.
+
+        `for_good`: the server will not restart, so its slot keeps no place. This also works for an
+        `Allocation` that has already ended. Below feature level 11, it has no effect.
         """
-        target = await self._find_target(allocation)
-        await self._caller.call(calls.STOP, {**target, "reason": reason})
+        request = {**await self._find_target(allocation), "reason": reason}
+        await self._send_end(calls.STOP, request, for_good, self._caller.deadline())
 
     async def _find_target(self, given: Allocation | WaitingRequest | str) -> dict[str, Any]:
         """Looks up the token for a name, so that a retry cannot reach a later instance."""
@@ -778,6 +803,10 @@ class Core(Generic[E]):
         return await self._list(
             calls.WORKER_LIST, {"selector": selector}, lambda page: page.workers
         )
+
+    async def feature_level(self) -> int:
+        """Returns the feature level of the cluster, which an operator raises after an upgrade."""
+        return (await self._caller.call(calls.STATUS, {})).feature_level
 
     async def usage(self, *, selector: str = "") -> Listing[WorkerUsage]:
         """Returns the reserved and the quarantined GPUs of all workers whose labels match."""
