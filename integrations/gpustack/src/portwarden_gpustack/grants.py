@@ -6,7 +6,7 @@
 | has a running container | BOUND with the container's handle, and marked as starting |
 | is ready | BOUND without the mark, and so in service discovery |
 | has crashed, and awaits its restart | replaced by a new one, which is RESERVED |
-| will not start again | released; it lingers if the container may still run |
+| will not start again | released for good; it lingers if the container may still run |
 
 An allocation has no lease, so it survives outages of portwarden and of GPUStack's worker. Its
 handle is never the worker's process, whose end proves nothing about the container.
@@ -34,7 +34,7 @@ from portwarden_client import (
     Liveness,
     NoCapacity,
     NotFound,
-    Refused,
+    PortwardenError,
     Worker,
 )
 
@@ -44,6 +44,8 @@ log = logging.getLogger(__name__)
 
 CONFIRM_TIMEOUT = 24 * 3600.0
 """The longest time for which portwarden keeps an unconfirmed allocation."""
+FOR_GOOD_LEVEL = 11
+"""Below this feature level, the cluster ignores that a release is for good."""
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -156,27 +158,35 @@ class Grants:
             self._portwarden.set_health(held, healthy=True)
 
     def release(self, held: Allocation, container: Container | None) -> None:
-        """Frees the allocation of a part that will not restart, and ends its vacancy."""
-        self._end(held, container)
-        if container or not (held.slot and held.gpus):
-            return
+        """Frees the allocation of a part that will not restart.
 
-        # The vacancy would delay jobs, and the instance that replaces this one. Each allocation of
-        # the slot ends it, and one without GPUs leaves none. After a refusal, it simply expires.
-        last = Claim(held.name, ports=1, worker=held.worker, labels=held.labels, slot=held.slot)
-        with contextlib.suppress(Refused):
+        A vacancy would delay jobs, and the instance that replaces this one.
+        """
+        self._end(held, container, for_good=True)
+        if container is None and held.slot and held.gpus:
+            # After an error, the vacancy simply expires.
+            with contextlib.suppress(PortwardenError):
+                self._end_vacancy_on_old_cluster(held)
+
+    def _end_vacancy_on_old_cluster(self, held: Allocation) -> None:
+        """Each allocation of the slot ends its vacancy, and one without GPUs leaves none."""
+        if self._portwarden.feature_level() < FOR_GOOD_LEVEL:
+            last = Claim(held.name, ports=1, worker=held.worker, labels=held.labels, slot=held.slot)
             self._end(self._portwarden.allocate(last), None)
 
-    def _end(self, held: Allocation, container: Container | None) -> None:
+    def _end(self, held: Allocation, container: Container | None, for_good: bool = False) -> None:
         """Frees an allocation: at once without a container, and otherwise after its end."""
         if container is None:
             # With `closed`, a restart need not wait for the agent's next report.
             closed = all(_is_closed(port.number) for port in held.ports)
-            self._portwarden.release(held, ended=True, closed=closed)
+            self._portwarden.release(held, ended=True, closed=closed, for_good=for_good)
         elif not is_released(held):
             # Without its handle, the agent would miss a container that has not opened its GPUs.
             self.update(held, container, is_ready=False)
-            self._portwarden.release(held, may_run=True)
+            self._portwarden.release(held, may_run=True, for_good=for_good)
+        elif for_good:
+            # The earlier release may have expected a restart.
+            self._portwarden.release(held, may_run=True, for_good=True)
 
 
 def container_of(held: Allocation) -> str | None:
