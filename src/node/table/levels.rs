@@ -15,3 +15,5 @@ pub const FEATURE_LEVEL_MIN: u32 = 10;
 pub(crate) const PUBLISHED_ADDRESS_LEVEL: u32 = 11;
 /// From this level on, a release or a stop can end the vacancy of a slot (decision 57).
 pub const FOR_GOOD_LEVEL: u32 = 11;
+/// From this level on, the queue is scanned at once if a lingering allocation gets a holder again.
+pub(crate) const RETURNED_HOLDER_LEVEL: u32 = 11;

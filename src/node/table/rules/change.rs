@@ -7,6 +7,7 @@ use portwarden_identity::{Principal, Role};
 
 use crate::command::outcome::{Event, Events, Outcome};
 use crate::command::refusal::Refusal;
+use crate::levels::RETURNED_HOLDER_LEVEL;
 use crate::limits::OPERATOR_RESERVE_DIVISOR;
 use crate::placement::budget::Budget;
 use crate::state::State;
@@ -113,6 +114,7 @@ impl Change<'_> {
 
     /// Stores a changed allocation with a new version.
     pub(super) fn put_changed_allocation(&mut self, allocation: Allocation) -> Arc<Allocation> {
+        let was_leaving = self.state.indexes.leaving.contains(allocation.name());
         let allocation = self.state.put_allocation(Allocation {
             version: self.revision,
             changed_at: self.at,
@@ -121,6 +123,12 @@ impl Change<'_> {
             ..allocation
         });
         self.events.push(Event::Changed(allocation.clone()));
+
+        // A head may have reserved behind the allocation only because it was about to end.
+        let has_returned = was_leaving && !allocation.is_leaving();
+        if has_returned && self.state.feature_level >= RETURNED_HOLDER_LEVEL {
+            self.schedule_around(&allocation);
+        }
         allocation
     }
 }
