@@ -58,7 +58,7 @@ def reconcile(pw: Client) -> None:
     servers = pw.allocations(name_prefix=PREFIX, selector="app=llm")
     for server in to_stop(servers):
         with reporting_errors():
-            pw.stop(server)
+            pw.stop(server, for_good=server.slot not in SLOTS)
     for slot in SLOTS:
         with reporting_errors():
             fill(pw, slot, servers, caller)
