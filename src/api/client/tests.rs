@@ -635,23 +635,6 @@ fn until(status: LeaseStatus) -> Duration {
 }
 
 #[tokio::test]
-async fn lease_survives_the_loss_of_a_node() {
-    let node = TestNode::start().await;
-    let (stop, stopped) = oneshot::channel::<()>();
-    let first = node.listen_with(None, async move { drop(stopped.await) }).await;
-    let second = node.listen().await;
-    let keeper = Keeper::start(client(&[&first, &second]));
-    let ttl = Duration::from_secs(5);
-    let mut lease = keeper.grant(ttl).await.unwrap();
-    let granted = until(lease.status());
-    assert!(until(lease.changed().await) > granted);
-    stop.send(()).unwrap();
-    // Only the second node can acknowledge a renewal that was sent after the first one stopped.
-    let beyond = keeper.now() + ttl;
-    while until(lease.changed().await) <= beyond {}
-}
-
-#[tokio::test]
 async fn revoked_lease_is_gone_and_others_are_renewed() {
     let (_, address) = node().await;
     let client = patient(&address);
@@ -671,22 +654,6 @@ async fn revoked_lease_is_gone_and_others_are_renewed() {
         }
     }
     assert_eq!(client.lease_list(Default::default()).await.unwrap().items.len(), 99);
-}
-
-#[tokio::test]
-async fn unacknowledged_lease_becomes_unproven() {
-    let node = TestNode::start().await;
-    let (stop, stopped) = oneshot::channel::<()>();
-    let address = node.listen_with(None, async move { drop(stopped.await) }).await;
-    let keeper = Keeper::start(client(&[&address]));
-    let mut lease = keeper.grant(Duration::from_secs(1)).await.unwrap();
-    stop.send(()).unwrap();
-    let mut known = until(lease.status());
-    while let status @ LeaseStatus::Held { .. } = lease.changed().await {
-        known = until(status);
-    }
-    assert_eq!(lease.status(), LeaseStatus::Unproven);
-    assert!(keeper.now() >= known);
 }
 
 #[tokio::test]

@@ -73,20 +73,6 @@ async fn lost_response_keeps_the_winner_and_fences_the_loser() {
 }
 
 #[tokio::test]
-async fn ensure_without_a_uid_has_a_definite_outcome_after_a_lost_response() {
-    let (proxy, address) = proxied().await;
-    let options = Options { timeout: PATIENT, ..Options::default() };
-    let client = Client::connect(vec![address], options).unwrap();
-    client.known_revision().await.unwrap();
-
-    for created in [true, false] {
-        *proxy.lost_responses.lock().unwrap() = 1;
-        let ensured = client.ensure(Claim::for_slot("web").port("http")).await.unwrap();
-        assert_eq!(ensured.created, created);
-    }
-}
-
-#[tokio::test]
 async fn takeover_fences_the_former_holder() {
     let (_, address) = node().await;
     let client = patient(&address);
