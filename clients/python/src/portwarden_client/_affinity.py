@@ -2,7 +2,7 @@
 
 Each request names the id of that cluster, and only the cluster and its successors serve it. The
 client moves to an unrelated cluster only if its own is certainly gone. The rules are those of the
-Rust client (`src/api/client/affinity.rs` and `switch.rs`).
+Rust client (`src/api/client/members/affinity.rs` and `switch.rs`).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 If the response to an attempt is lost, the client repeats the request. The `Effect` of the method
 decides whether a refusal of the repeat shows the outcome of the first attempt. The rules are those
-of the Rust client (`src/api/client/call.rs`).
+of the Rust client (`src/api/client/transport/call.rs`).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A cluster lists its predecessors in a header of each response. The client repeats them in each
 request, and a node refuses a request that lists its own cluster. With a `members_dir`, each id is
-also the name of an empty file, as in the Rust client (`src/api/client/replaced.rs`).
+also the name of an empty file, as in the Rust client (`src/api/client/members/replaced.rs`).
 """
 
 from __future__ import annotations
