@@ -4555,7 +4555,7 @@ components:
         Which worker or GPU is chosen if a claim fits on several.
 
         - `BINPACK`: The one with the least free capacity. Keeps other workers empty for large claims.
-        - `SPREAD`: The one with the most free capacity. Spreads the load.
+        - `SPREAD`: The worker with the fewest servers of the same owner and label `app`, and then the most free capacity.
     Port:
       type: object
       description: A port that an allocation holds.

@@ -17,3 +17,5 @@ pub(crate) const PUBLISHED_ADDRESS_LEVEL: u32 = 11;
 pub const FOR_GOOD_LEVEL: u32 = 11;
 /// From this level on, the queue is scanned at once if a lingering allocation gets a holder again.
 pub(crate) const RETURNED_HOLDER_LEVEL: u32 = 11;
+/// From this level on, the policy `Spread` counts the servers of a service.
+pub(crate) const SPREAD_LEVEL: u32 = 11;

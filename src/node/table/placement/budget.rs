@@ -72,6 +72,18 @@ impl Budget {
         self.spent
     }
 
+    /// Turns the steps that were spent after this many into overhead, so that they do not limit
+    /// the next attempt.
+    pub fn refund_to(&mut self, spent: u64) {
+        self.overhead += self.spent - spent;
+        self.spent = spent;
+    }
+
+    /// Whether the overhead is still small enough to sort the candidates of a further claim.
+    pub fn can_afford_preferences(&self) -> bool {
+        self.overhead < PLACEMENT_STEPS_MAX
+    }
+
     /// Begins the search for fewer victims. The returned predicate is true for the next
     /// [`PLACEMENT_STEPS_MAX`] steps, including the overhead.
     pub fn begin_improvement(&self) -> impl Fn(&Budget) -> bool + use<> {

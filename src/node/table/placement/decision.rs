@@ -15,6 +15,7 @@ use smallvec::SmallVec;
 use super::budget::Budget;
 use super::gang::Plan;
 use super::queue_search::QueueSearch;
+use super::spread::{self, Spread};
 use crate::command::refusal::Refusal;
 use crate::state::State;
 use crate::state::queue::ResourceKind;
@@ -82,7 +83,11 @@ pub(crate) fn decide(
         let places = search.fit_on_own_gpus(budget);
         Found::Places(places.ok_or_else(|| unplaced(Refusal::OverQuota(excess), 0))?)
     } else {
-        match Plan::new(state, claims, budget) {
+        let spread = Spread::of(state, &to.owner, claims);
+        let plan = spread::with_fallback(spread, budget, |spread, budget| {
+            Plan::new(state, claims, spread, budget)
+        });
+        match plan {
             Ok(plan) if is_unobstructed(state) => Found::Plan(plan),
             Ok(plan) => avoid_obstacles(search, plan, budget)
                 .map_err(|refusal| unplaced(refusal, claims.len()))?,

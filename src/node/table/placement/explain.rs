@@ -1,6 +1,7 @@
 //! Explains a placement: on which workers a claim fits, and why it gets its GPUs.
 
 use std::collections::BTreeSet;
+use std::slice;
 
 use itertools::Itertools as _;
 
@@ -9,6 +10,7 @@ use super::candidates;
 use super::gpus::{self, FeasibleGpus};
 use super::ports::ports_to_examine;
 use super::queue_search::QueueSearch;
+use super::spread::{self, Spread};
 use super::worker_search::{fits, place};
 use crate::command::shortage::{KINDS_SHOWN, Lack};
 use crate::limits::{
@@ -54,14 +56,17 @@ pub fn explain(state: &mut State, claim: &Claim, granted: Option<&Allocation>) -
     }
     let own = granted.and_then(|held| state.take_vacancy(&held.owned_slot()?));
     let state = &*state;
-    let (candidates, workers) = verdicts(state, claim);
+    let spread =
+        granted.and_then(|held| Spread::of(state, &held.owner, slice::from_ref(&held.claim)));
+    let spread = spread.as_ref();
+    let (candidates, workers) = verdicts(state, claim, spread);
     let gpu_reasons = granted.and_then(|held| {
         let worker = state.worker(&held.worker)?;
         let is_held = |index| held.gpus.iter().any(|gpu| gpu.index == index);
         let set = worker.gpus.iter().positions(|gpu| is_held(gpu.index)).collect_vec();
         let feasible = gpus::feasible(worker, claim, &mut Budget::default()).ok()??;
         let request = claim.gpus.as_deref()?;
-        let choice = Choice { state, claim, request, worker, feasible, set };
+        let choice = Choice { state, claim, spread, request, worker, feasible, set };
         if own.is_some_and(|own| own.ended.worker == held.worker && own.covers(claim, &held.gpus)) {
             return Some(vec![format!("the slot had {} before", choice.name(&choice.set))]);
         }
@@ -74,7 +79,7 @@ pub fn explain(state: &mut State, claim: &Claim, granted: Option<&Allocation>) -
 
 type Verdict = (WorkerName, Result<(), String>);
 
-fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
+fn verdicts(state: &State, claim: &Claim, spread: Option<&Spread>) -> (u64, Vec<Verdict>) {
     let order_key = OrderKey::new(
         RequestOptions::default(),
         Standing::Holds(0),
@@ -122,7 +127,8 @@ fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
     let mut seen = BTreeSet::new();
     let mut ports_left = PLACEMENT_PORTS_MAX;
     // The workers that the search would try come first, then all others.
-    let workers = candidates::in_order(state, claim, selector, &mut Budget::default())
+    let tried = candidates::in_order(state, claim, selector, &mut Budget::default());
+    let workers = spread::reorder(spread, claim, tried, &mut Budget::default())
         .chain(all)
         .filter(|name| seen.insert(*name))
         .take(PLACEMENT_CANDIDATES_MAX)
@@ -141,6 +147,7 @@ fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
 struct Choice<'a> {
     state: &'a State,
     claim: &'a Claim,
+    spread: Option<&'a Spread>,
     request: &'a GpuRequest,
     worker: &'a Worker,
     feasible: FeasibleGpus<'a>,
@@ -153,7 +160,7 @@ impl Choice<'_> {
             return vec![format!("the claim names {}", self.name(&self.set))];
         }
 
-        let alone = place(self.state, self.claim, &[], &mut Budget::default());
+        let alone = place(self.state, self.claim, &[], self.spread, &mut Budget::default());
         if !alone.is_ok_and(|fit| {
             fit.worker == self.worker.name && fit.gpus.iter().sorted().eq(&self.set)
         }) {

@@ -16,6 +16,7 @@ use super::budget::{Budget, WORKER_STEPS};
 use super::candidates;
 use super::gpus::{self, GpuSet};
 use super::ports::take_all_ports;
+use super::spread::Spread;
 use super::worker_search::{Fit, WorkerSearch, finish_grant, on_worker, place};
 use crate::command::refusal::Refusal;
 use crate::command::shortage::SearchLimit;
@@ -86,14 +87,21 @@ pub(crate) struct Plan {
 
 impl Plan {
     /// Places all claims.
-    pub fn new(state: &State, claims: &[Arc<Claim>], budget: &mut Budget) -> Result<Plan, Refused> {
+    pub fn new(state: &State, claims: &[Arc<Claim>], spread: Option<&Spread>, budget: &mut Budget) -> Result<Plan, Refused> {
         let order = placement_order(claims);
         let mut plan = Plan::default();
+        let mut spread = spread.cloned();
         for (placed, &i) in order.iter().enumerate() {
             let repelling = plan.workers().filter(|(other, _)| claims[*other].repels(&claims[i]));
             let taken = repelling.map(|(_, worker)| worker.clone()).collect_vec();
-            match place(plan.view_for(&claims[i], claims, state), &claims[i], &taken, budget) {
-                Ok(fit) => plan.fits.push((i, fit)),
+            let view = plan.view_for(&claims[i], claims, state);
+            match place(view, &claims[i], &taken, spread.as_ref(), budget) {
+                Ok(fit) => {
+                    if let Some(spread) = &mut spread {
+                        spread.add(&claims[i], &fit.worker);
+                    }
+                    plan.fits.push((i, fit));
+                }
                 Err(_) if placed > 0 && planted::is(Bug::GangInPart) => break,
                 Err(refusal) if placed == 0 || is_uniform(claims) => {
                     return Err(Box::new((i, refusal)));

@@ -23,7 +23,7 @@
 //! A claim with a selector is placed as follows:
 //!
 //! 1. [`candidates`] orders the ready workers by the policy of the claim, with the index of free
-//!    capacity.
+//!    capacity. [`spread`] moves those with fewer servers of the claim's service to the front.
 //! 2. [`worker_search`] chooses the first one that matches and can serve the whole claim. If its
 //!    GPUs would be in foreign use, of mixed models or without NVLink, a better one among the next
 //!    [`PLACEMENT_LOOKAHEAD_MAX`](crate::limits::PLACEMENT_LOOKAHEAD_MAX) workers is preferred.
@@ -43,6 +43,7 @@ mod gpus;
 pub(crate) mod ports;
 pub(crate) mod queue_search;
 mod restart;
+pub(crate) mod spread;
 mod topology;
 pub(crate) mod worker_copies;
 pub(crate) mod worker_search;

@@ -17,6 +17,7 @@ use portwarden_planted::{self as planted, Bug};
 use super::backfill::EXAMINE_HOLDER_STEPS;
 use super::budget::{Budget, COPY_STEPS, LOOKUP_STEPS, PORT_STEPS};
 use super::candidates::Order;
+use super::spread::{self, Spread};
 use super::worker_copies::{Names, candidates_for, have_ports, place_among, suitable, usable_gpus};
 use crate::command::refusal::Refusal;
 use crate::command::shortage::Shortage;
@@ -231,20 +232,38 @@ impl<'a> QueueSearch<'a> {
         })
     }
 
-    /// Finds places that are free now. The worker `first` is tried first.
+    pub(crate) fn spread(self) -> Option<Spread> {
+        Spread::of(self.state, self.owner, self.claims)
+    }
+
+    /// Finds places that are free now. The worker `first` is tried first, unless another one has
+    /// fewer servers.
     pub fn fit(self, first: Option<&'a WorkerName>, budget: &mut Budget) -> Option<Vec<Place>> {
+        let search = |spread: Option<&Spread>, budget: &mut Budget| {
+            self.fit_with(first, spread, budget).ok_or(())
+        };
+        spread::with_fallback(self.spread(), budget, search).ok()
+    }
+
+    fn fit_with(
+        self,
+        first: Option<&'a WorkerName>,
+        spread: Option<&Spread>,
+        budget: &mut Budget,
+    ) -> Option<Vec<Place>> {
         let names = |claim: &'a Claim, budget: &mut Budget| -> Names<'a> {
             let with_room = candidates_for(self.state, claim, Order::Policy, budget);
             // The index of free capacity does not count kept ports.
             let may_be_kept = claim.names_ports();
             let all =
                 may_be_kept.then(|| candidates_for(self.state, claim, Order::Installed, budget));
-            Box::new(first.into_iter().chain(with_room).chain(all.into_iter().flatten()))
+            let names = first.into_iter().chain(with_room).chain(all.into_iter().flatten());
+            Box::new(spread::reorder(spread, claim, names, budget))
         };
         let view = |worker, budget: &mut _| self.view(worker, budget);
         let workers = suitable(self.state, self.claims, names, view, budget).ok()?;
         let views = workers.iter().map(|worker| self.view(worker, budget).into_owned()).collect();
-        place_among(self.state, views, self.claims, budget).ok()
+        place_among(self.state, views, self.claims, spread, budget).ok()
     }
 
     /// A fast path of [`QueueSearch::fit`] for a single claim, which tries only this worker. It
@@ -255,7 +274,7 @@ impl<'a> QueueSearch<'a> {
             return None;
         }
         let view = self.view(worker, budget).into_owned();
-        place_among(self.state, vec![view], self.claims, budget).ok()
+        place_among(self.state, vec![view], self.claims, None, budget).ok()
     }
 
     /// The workers on which a claim could fit after some holders have ended, the emptiest first.
@@ -413,7 +432,7 @@ impl<'a> QueueSearch<'a> {
 
     fn place_on(self, copies: &Copies, budget: &mut Budget) -> Option<Vec<Place>> {
         let views = copies.values().map(|copy| self.view(copy, budget).into_owned()).collect();
-        place_among(self.state, views, self.claims, budget).ok()
+        place_among(self.state, views, self.claims, None, budget).ok()
     }
 
     /// Whether the places on this worker are free, and not reserved by an earlier head.
@@ -445,7 +464,7 @@ impl<'a> QueueSearch<'a> {
         };
 
         let workers = workers.into_iter().map(|worker| emptied(worker, budget)).collect();
-        match place_among(state, workers, claims, budget) {
+        match place_among(state, workers, claims, None, budget) {
             Ok(_) | Err(Refusal::NothingFits { shortage: Shortage::Unfinished { .. }, .. }) => {
                 Ok(())
             }
@@ -524,7 +543,7 @@ pub(crate) fn could_serve(
     for gpu in &mut empty.gpus {
         gpu.resident_bytes = 0;
     }
-    claim.placement.accepts(worker) && place_among(state, vec![empty], alone, budget).is_ok()
+    claim.placement.accepts(worker) && place_among(state, vec![empty], alone, None, budget).is_ok()
 }
 
 /// Groups the holders by preemptible gang, in the order of each gang's first member. Any other
@@ -584,7 +603,7 @@ impl QueueSearch<'_> {
                     gpu.held_bytes = gpu.capacity_bytes;
                 }
             }
-            place_among(state, vec![view], claims, budget).ok()
+            place_among(state, vec![view], claims, None, budget).ok()
         })
     }
 }

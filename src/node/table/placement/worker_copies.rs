@@ -12,6 +12,7 @@ use super::candidates::{self, Order};
 use super::gang::{Plan, is_same_request, placement_order};
 use super::gpus;
 use super::ports::{counted_ports, take_all_ports};
+use super::spread::Spread;
 use super::worker_search::fits;
 use crate::command::refusal::Refusal;
 use crate::command::shortage::Shortage;
@@ -92,6 +93,7 @@ pub(crate) fn place_among(
     state: &State,
     mut workers: Vec<Worker>,
     claims: &[Arc<Claim>],
+    spread: Option<&Spread>,
     budget: &mut Budget,
 ) -> Result<Vec<Place>, Refusal> {
     if let ([worker], [claim]) = (workers.as_mut_slice(), claims) {
@@ -110,7 +112,7 @@ pub(crate) fn place_among(
 
     // A plan can give one port to claims on two rivals. Each round withholds such ports.
     loop {
-        let plan = Plan::new(&cluster, claims, budget).map_err(|refused| refused.1)?;
+        let plan = Plan::new(&cluster, claims, spread, budget).map_err(|refused| refused.1)?;
         let mut taken = cluster.clone();
         let places =
             plan.take(&mut taken, claims).into_iter().map(|(_, place)| place).collect_vec();

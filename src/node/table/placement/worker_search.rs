@@ -6,6 +6,7 @@ use super::budget::{Budget, LOOKUP_STEPS, WORKER_STEPS};
 use super::candidates;
 use super::gpus::{self, FeasibleGpus, Flaws, GpuSet, take_gpus};
 use super::ports::{counted_ports, ports_to_examine, take_all_ports, take_any_ports};
+use super::spread::{self, Spread};
 use crate::command::refusal::Refusal;
 use crate::command::shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
 use crate::limits::{PLACEMENT_CANDIDATES_MAX, PLACEMENT_LOOKAHEAD_MAX, PLACEMENT_PORTS_MAX};
@@ -84,6 +85,7 @@ pub(crate) fn place(
     state: &State,
     claim: &Claim,
     taken: &[WorkerName],
+    spread: Option<&Spread>,
     budget: &mut Budget,
 ) -> Result<Fit, Refusal> {
     let selector = match &claim.placement {
@@ -98,6 +100,7 @@ pub(crate) fn place(
     };
 
     let names = candidates::in_order(state, claim, selector, budget);
+    let names = spread::reorder(spread, claim, names, budget);
     let mut names = portwarden_planted::in_hash_order(names);
     let mut search = WorkerSearch { taken, ..WorkerSearch::new(state, claim, selector) };
     let Some(mut best) = search.next_match(&mut names, budget) else {

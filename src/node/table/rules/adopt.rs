@@ -63,7 +63,7 @@ impl Change<'_> {
 
         let mut draft = self.state.clone();
         draft.put_worker(opened_for(claim, &before, self.is_by_operator()));
-        let fit = self.with_budget(|_, budget| place(&draft, claim, &[], budget));
+        let fit = self.with_budget(|_, budget| place(&draft, claim, &[], None, budget));
         let grant = fit?.take(&mut draft, claim);
 
         let is_exempt = self.is_by_operator()

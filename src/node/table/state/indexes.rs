@@ -9,6 +9,7 @@ use smol_str::SmolStr;
 use super::accounts::{AccountCounts, Cap};
 use super::addresses::{self, Site, comparable};
 use super::free_index::FreeIndex;
+use super::servers::ServerCounts;
 use super::worker::{Worker, WorkerPhase, same_spec};
 use crate::values::allocation::{Allocation, Lease};
 use crate::values::gpu_filter::GpuKind;
@@ -58,6 +59,8 @@ pub(crate) struct Indexes {
     pub occupants: OrdSet<(InstanceName, Revision, InstanceName)>,
     /// The restartable allocations that are expected to end soon, by slot.
     pub outgoing: OrdSet<(OwnedSlot, InstanceName)>,
+    /// Counts the vacancies, and the allocations that were not asked to end.
+    pub servers: ServerCounts,
     /// The vacancies on each worker that has any.
     pub vacancies_on: OrdMap<WorkerName, OrdSet<OwnedSlot>>,
     /// The vacancies by each of their [names](Vacancy::names).
@@ -121,6 +124,11 @@ impl Indexes {
         }
 
         let Some(held) = new.or(old) else { return };
+        let [was_server, is_server] = [old, new].map(|held| held.is_some_and(|h| h.stop.is_none()));
+        if was_server != is_server {
+            self.servers.count(&held.owner, &held.claim, &held.worker, is_server);
+        }
+
         let update = |set: &mut OrdSet<InstanceName>, belongs: fn(&Allocation) -> bool| {
             let was_member = old.is_some_and(belongs);
             let is_member = new.is_some_and(belongs);
@@ -171,7 +179,7 @@ impl Indexes {
         for name in vacancy.names() {
             self.vacancies_named.entry(name).or_default().insert(vacancy.key());
         }
-        self.count_usage(&vacancy.ended, true);
+        self.count_vacancy(vacancy, true);
     }
 
     pub(super) fn remove_vacancy(&mut self, vacancy: &Vacancy) {
@@ -189,7 +197,12 @@ impl Indexes {
                 }
             }
         }
-        self.count_usage(&vacancy.ended, false);
+        self.count_vacancy(vacancy, false);
+    }
+
+    fn count_vacancy(&mut self, Vacancy { ended, .. }: &Vacancy, is_added: bool) {
+        self.servers.count(&ended.owner, &ended.claim, &ended.worker, is_added);
+        self.count_usage(ended, is_added);
     }
 
     /// Adds an allocation to the sums of its owner and its account, or subtracts it.

@@ -24,6 +24,7 @@ pub(crate) mod port_pool;
 pub(crate) mod port_states;
 pub(crate) mod queue;
 pub(crate) mod quotas;
+pub(crate) mod servers;
 mod shared_ports;
 mod teams;
 mod vacancies;

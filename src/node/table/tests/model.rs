@@ -975,6 +975,18 @@ impl Model {
         Ok("granted")
     }
 
+    /// The number of servers on the worker from which the claim keeps away. All claims of the tests
+    /// have one owner, and no labels.
+    fn peers(&self, worker: &WorkerName, claim: &Claim) -> usize {
+        let spreads = |claim: &Claim| claim.placement.policy() == Policy::Spread;
+        if !spreads(claim) {
+            return 0;
+        }
+
+        let here = self.held.values().filter(|held| held.worker == *worker && held.stop.is_none());
+        here.filter(|held| spreads(&held.claim) || held.claim.slot.is_some()).count()
+    }
+
     /// The position of a worker in the order of a policy. All GPUs of the tests are of one model.
     fn rank(&self, name: &WorkerName, claim: &Claim, policy: Policy) -> [u64; 4] {
         let host = &self.workers[name];
@@ -1023,7 +1035,7 @@ impl Model {
                 fit.retain(|w| {
                     w.1.phase == WorkerPhase::Ready && selector.matches(&w.1.spec.labels)
                 });
-                fit.sort_by_key(|w| (self.rank(w.0, claim, *policy), w.0));
+                fit.sort_by_key(|w| (self.peers(w.0, claim), self.rank(w.0, claim, *policy), w.0));
                 (fit.into_iter().map(|w| w.0.clone()).collect(), *policy)
             }
         };

@@ -18,9 +18,11 @@ fn fleet(ports: &[u16]) -> Table {
     t
 }
 
-/// Grants a claim for one port, and returns the chosen worker.
+/// Grants a claim for one port, and returns the chosen worker. Each claim is a service of its own,
+/// so only the free ports count.
 fn place(t: &mut Table, name: &str, selector: &str, policy: Policy) -> String {
-    t.grant(claim(name, "any").count(1).select(selector, policy)).worker.to_string()
+    let asked = claim(name, "any").count(1).select(selector, policy);
+    t.grant(Claim { labels: labels(&[("app", name)]), ..asked }).worker.to_string()
 }
 
 /// The fields of [`Shortage::OnSelection`] in a refusal.
@@ -74,9 +76,8 @@ fn worker_must_match_every_term_of_the_selector() {
 #[test]
 fn workers_with_different_label_values_are_ordered_together() {
     let mut t = fleet(&[5, 1, 3, 2, 4]);
-    let asked = |name: &str| claim(name, "any").count(1).select("n in (0,2,4)", Policy::Spread);
     let order: Vec<_> =
-        (0..6).map(|i| t.grant(asked(&format!("i{i}"))).worker.to_string()).collect();
+        (0..6).map(|i| place(&mut t, &format!("i{i}"), "n in (0,2,4)", Policy::Spread)).collect();
     assert_eq!(order, ["w0", "w0", "w4", "w0", "w2", "w4"]);
 }
 

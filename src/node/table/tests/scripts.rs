@@ -107,6 +107,11 @@ enum Line {
         slot: Option<String>,
         #[arg(key, optional)]
         distinct: bool,
+        #[arg(key, optional)]
+        spread: bool,
+        /// A list such as `"a=1,b=2"`.
+        #[arg(key)]
+        labels: Option<String>,
         #[arg(key)]
         gpus: Option<u32>,
         #[arg(key)]
@@ -335,12 +340,8 @@ impl goldenscript::Runner for Runner {
             }
             Line::VerifyWorker(name) => Command::VerifyWorker { name: worker(name), by },
             Line::UpdateWorker { name, labels, address, advertise, first_port } => {
-                let label = |text: &str| {
-                    let (key, value) = text.split_once('=').expect("KEY=VALUE");
-                    (key.parse().expect("a key"), value.parse().expect("a value"))
-                };
                 let patch = WorkerPatch {
-                    labels: labels.as_ref().map(|list| list.split(',').map(label).collect()),
+                    labels: labels.as_deref().map(parse_labels),
                     address: address.clone(),
                     advertise_address: advertise.clone(),
                     ranges: first_port
@@ -390,6 +391,8 @@ impl goldenscript::Runner for Runner {
                 uid,
                 slot,
                 distinct,
+                spread,
+                labels,
                 gpus,
                 model,
                 wait,
@@ -406,6 +409,7 @@ impl goldenscript::Runner for Runner {
             } => {
                 let mut asked = match worker {
                     Some(worker) => claim(name, worker),
+                    None if *spread => claim(name, "any").select("", Policy::Spread),
                     None => claim(name, "any").select("", Policy::Binpack),
                 };
                 asked = ports.iter().fold(asked, |asked, count| asked.count(*count));
@@ -417,6 +421,7 @@ impl goldenscript::Runner for Runner {
                 (asked.cpus, asked.memory_bytes) = (*cpus, memory_gib * GIB);
                 asked.slot = slot.as_deref().map(instance);
                 asked.distinct_worker = *distinct;
+                asked.labels = labels.as_deref().map(parse_labels).unwrap_or_default();
                 if let Some(place) = exclude {
                     let (on, gpu) = place.split_once(':').unwrap_or((place, ""));
                     asked.exclusions.insert(on.parse()?, gpu.parse::<u32>().into_iter().collect());
@@ -614,6 +619,11 @@ impl Runner {
             table.ok(Command::Dispatch);
         }
     }
+}
+
+fn parse_labels(list: &str) -> Labels {
+    let pairs = list.split(',').map(|text| text.split_once('=').expect("KEY=VALUE"));
+    labels(&Vec::from_iter(pairs))
 }
 
 fn duration(text: impl AsRef<str>) -> Millis {

@@ -99,7 +99,7 @@ pub enum Policy {
     /// The fullest one that fits, which keeps others free for large requests.
     #[default]
     Binpack,
-    /// The emptiest one.
+    /// The emptiest one, among the workers with the fewest servers of the same service.
     Spread,
 }
 

@@ -128,9 +128,10 @@ impl Change<'_> {
         if head.claims.iter().any(|claim| claim.has_selector()) {
             // Fast path: a head usually takes the resources that a release has just freed. The
             // worker's entry in the index of free capacity is then correct again, without a
-            // refresh.
+            // refresh. A claim that spreads has to compare it with the other workers.
             let fit = |state: &State, budget: &mut _| {
-                QueueSearch::of(state, head).fit_on(changed?, budget)
+                let search = QueueSearch::of(state, head);
+                search.fit_on(changed.filter(|_| search.spread().is_none())?, budget)
             };
             if let Some(places) = self.with_budget(fit) {
                 return Some(places);

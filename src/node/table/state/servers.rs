@@ -1,0 +1,48 @@
+//! Counts the servers of each service on each worker, for the policy `Spread` (see
+//! `placement/spread.rs`).
+//!
+//! A *service* is an owner together with the value of the label `app`, if there is one. Other
+//! labels do not count, so the versions of a rollout are one service.
+
+use imbl::OrdMap;
+
+use super::indexes::count;
+use crate::values::claim::{Claim, Policy};
+use crate::values::names::{LabelValue, WorkerName};
+use crate::values::owner::Owner;
+
+const SERVICE_LABEL: &str = "app";
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Service {
+    owner: Owner,
+    app: Option<LabelValue>,
+}
+
+impl Service {
+    /// Returns `None` for a claim without a slot, the label `app` or the policy `Spread`. Otherwise
+    /// an owner's jobs would count as servers of its service without a label.
+    pub(crate) fn of(owner: &Owner, claim: &Claim) -> Option<Service> {
+        let app = claim.labels.get(SERVICE_LABEL);
+        let is_server =
+            app.is_some() || claim.slot.is_some() || claim.placement.policy() == Policy::Spread;
+        is_server.then(|| Service { owner: owner.clone(), app: app.cloned() })
+    }
+}
+
+/// The number of servers of each service on each worker. A clone is O(1).
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct ServerCounts(OrdMap<(Service, WorkerName), u64>);
+
+impl ServerCounts {
+    /// Adds the server of this claim, or subtracts it.
+    pub(crate) fn count(&mut self, owner: &Owner, claim: &Claim, on: &WorkerName, is_added: bool) {
+        if let Some(service) = Service::of(owner, claim) {
+            count(&mut self.0, &(service, on.clone()), is_added);
+        }
+    }
+
+    pub(crate) fn on(&self, service: &Service, worker: &WorkerName) -> u64 {
+        self.0.get(&(service.clone(), worker.clone())).copied().unwrap_or(0)
+    }
+}
