@@ -19,3 +19,6 @@ pub const FOR_GOOD_LEVEL: u32 = 11;
 pub(crate) const RETURNED_HOLDER_LEVEL: u32 = 11;
 /// From this level on, the policy `Spread` counts the servers of a service.
 pub(crate) const SPREAD_LEVEL: u32 = 11;
+/// From this level on, the claim and the quota of a restart give its time limit, and a slot keeps
+/// its place while it waits in the queue.
+pub(crate) const ONE_SERVER_LEVEL: u32 = 11;

@@ -19,6 +19,7 @@ use super::spread::{self, Spread};
 use crate::command::refusal::Refusal;
 use crate::state::State;
 use crate::state::queue::ResourceKind;
+use crate::values::allocation::Allocation;
 use crate::values::claim::Claim;
 use crate::values::names::{Millis, WorkerName};
 use crate::values::owner::Owner;
@@ -40,6 +41,13 @@ pub(crate) struct Grantee {
 }
 
 impl Grantee {
+    /// Whether these claims are a restart of `old`, as far as the time limit is concerned.
+    pub fn can_continue(&self, state: &State, claims: &[Arc<Claim>], old: &Allocation) -> bool {
+        let has_gpus = claims.iter().any(|claim| claim.gpus.is_some());
+        let time = state.allowed_time(&self.owner, self.by.as_deref(), self.options.time, has_gpus);
+        state.has_time_left(old, time)
+    }
+
     pub fn search<'a>(&'a self, state: &'a State, claims: &'a [Arc<Claim>]) -> QueueSearch<'a> {
         QueueSearch {
             state,

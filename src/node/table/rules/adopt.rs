@@ -38,7 +38,7 @@ impl Change<'_> {
     /// Grants a claim that adopts an instance.
     pub(super) fn adopt(&mut self, claim: &Arc<Claim>, to: Grantee) -> Result<Outcome, Refusal> {
         let claims = std::slice::from_ref(claim);
-        let grant = self.without_own_vacancies(&to.owner, claims, |change, _| {
+        let grant = self.without_own_vacancies(&to, claims, |change, _| {
             change.take_adopted(claim, &to)
         })?;
 

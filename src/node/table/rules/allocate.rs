@@ -47,7 +47,7 @@ impl Change<'_> {
         if let Some(claim) = adoption(claims) {
             return self.adopt(claim, to);
         }
-        self.without_own_vacancies(&to.owner, claims, |change, _| {
+        self.without_own_vacancies(&to, claims, |change, _| {
             change.check_request(claims, known, &to)
         })?;
 
@@ -215,7 +215,7 @@ impl Change<'_> {
         if claims.len() > 1 {
             return self.place_as_new(claims, to);
         }
-        self.without_own_vacancies(&to.owner, claims, |change, _| change.place_as_new(claims, to))
+        self.without_own_vacancies(to, claims, |change, _| change.place_as_new(claims, to))
     }
 
     fn place_as_new(&mut self, claims: &[Arc<Claim>], to: &Grantee) -> Result<Placed, Refusal> {
@@ -286,8 +286,8 @@ impl Change<'_> {
         }
 
         let (lifecycle, collection) = initial_state(claim);
-        let quota = (!gpus.is_empty()).then(|| self.state.quota_for(&to.owner, to.by.as_deref()));
-        let time = to.options.time.into_iter().chain(quota.and_then(|quota| quota.max_time)).min();
+        let time =
+            self.state.allowed_time(&to.owner, to.by.as_deref(), to.options.time, !gpus.is_empty());
         let grant = Grant {
             token: Token(self.revision.0),
             gang: self.revision,

@@ -21,8 +21,10 @@
 //!   ends if a part of it is taken, or goes out of service.
 //! - A claim of the same owner and slot that fits into it goes before all reservations up to its
 //!   priority. A claim that does not fit competes like a new one, but may use the vacancy too.
-//! - The next allocation of the slot inherits the age and the time limit, wherever it is placed.
-//!   So the queue sees one long-running server, which ends when a vacancy stays unused.
+//! - The next allocation of the slot inherits the age, wherever it is placed. So the queue sees one
+//!   long-running server, which ends when a vacancy stays unused.
+//! - Its own claim and quota give its time limit, unless an operator has set a longer one. The
+//!   limit counts from the same moment as before. If no time remains, the claim is a new arrival.
 //!
 //! `tests/scripts/restarts` runs these cases.
 
@@ -33,14 +35,14 @@ use itertools::Itertools as _;
 
 use super::change::Change;
 use crate::command::outcome::Event;
+use crate::levels::ONE_SERVER_LEVEL;
 use crate::limits::{EXPIRIES_PER_TICK_MAX, VACANCY_TTL_MS};
 use crate::placement::decision::Grantee;
 use crate::values::allocation::{Allocation, ReleaseReason};
 use crate::values::claim::Claim;
-use crate::values::clock::Restart;
+use crate::values::clock::{Restart, TimeLimit};
 use crate::values::lifecycle::StopCause;
 use crate::values::names::Millis;
-use crate::values::owner::Owner;
 use crate::values::place::Place;
 use crate::values::vacancy::{OwnedSlot, Vacancy};
 
@@ -85,17 +87,25 @@ impl Change<'_> {
     }
 
     /// Runs `step` on the table without the vacancies that these claims would fill, so that a
-    /// restart competes with its own vacancy neither for resources nor for the quota.
+    /// restart competes with its own vacancy neither for resources nor for the quota. A new arrival
+    /// gets a new time limit, so it may use the vacancy of its slot only if no request waits.
     pub(super) fn without_own_vacancies<T>(
         &mut self,
-        owner: &Owner,
+        to: &Grantee,
         claims: &[Arc<Claim>],
         step: impl FnOnce(&mut Self, &[Arc<Vacancy>]) -> T,
     ) -> T {
+        let state = &*self.state;
         let slots = claims.iter().filter_map(|claim| claim.slot.clone());
-        let own = slots.filter_map(|slot| self.state.take_vacancy(&(owner.clone(), slot)));
-        let own = own.collect_vec();
+        let own = slots.filter_map(|slot| state.vacancies.get(&(to.owner.clone(), slot)));
+        let own = own
+            .filter(|own| state.queue.is_empty() || to.can_continue(state, claims, &own.ended))
+            .cloned()
+            .collect_vec();
 
+        for vacancy in &own {
+            self.state.take_vacancy(&vacancy.key());
+        }
         let result = step(self, &own);
         for vacancy in own {
             self.state.put_vacancy(vacancy);
@@ -109,8 +119,10 @@ impl Change<'_> {
         claims: &[Arc<Claim>],
         to: &Grantee,
     ) -> Option<Vec<Place>> {
-        self.without_own_vacancies(&to.owner, claims, |change, own| {
-            if own.len() < claims.len() || to.options.preemptible {
+        self.without_own_vacancies(to, claims, |change, own| {
+            let is_restart = own.len() == claims.len()
+                && own.iter().all(|own| to.can_continue(change.state, claims, &own.ended));
+            if !is_restart || to.options.preemptible {
                 return None;
             }
             change
@@ -123,7 +135,8 @@ impl Change<'_> {
     pub(super) fn inherit(&mut self, new: &mut Allocation) {
         let Some(slot) = new.owned_slot() else { return };
         let now = self.state.clock.now;
-        let (old, end) = if let Some(vacancy) = self.end_vacancy(&slot) {
+        let vacancy = self.end_vacancy(&slot);
+        let (old, end) = if let Some(vacancy) = &vacancy {
             (vacancy.ended.clone(), vacancy.since)
         } else if let Some(outgoing) = self.state.outgoing(&slot) {
             (outgoing.clone(), now)
@@ -131,14 +144,21 @@ impl Change<'_> {
             return;
         };
 
-        new.grant.clock = old.grant.clock;
-        if let Some(mut continued) = old.limit {
-            // Like `Update`, a restart may raise the limit within the quota.
-            continued.time = new.limit.map_or(continued.time, |own| own.time.max(continued.time));
-            if new.limit.is_none_or(|own| continued.ends() <= own.ends()) {
-                new.limit = Some(continued);
+        let time = new.limit.map(|limit| limit.time);
+        if !self.state.has_time_left(&old, time) {
+            if vacancy.is_some() {
+                self.record_end(&old);
             }
+            return;
         }
+
+        if self.state.feature_level < ONE_SERVER_LEVEL {
+            new.limit = limit_at_level_10(old.limit, new.limit);
+        } else if let Some(continued) = time.and_then(|time| old.continued_limit(time)) {
+            new.limit = Some(continued);
+            new.extensions.operator_time = old.extensions.operator_time;
+        }
+        new.grant.clock = old.grant.clock;
         let restart = Restart { at: now, down_since: old.down_since(end) };
         new.extensions.restart = Some(Arc::new(restart));
     }
@@ -191,4 +211,11 @@ impl Change<'_> {
         self.state.schedule_quota(&vacancy.ended.owner);
         Some(vacancy)
     }
+}
+
+/// Continues the old limit with the longer of the two times, unless the claim's own ends earlier.
+fn limit_at_level_10(old: Option<TimeLimit>, own: Option<TimeLimit>) -> Option<TimeLimit> {
+    let (Some(old), Some(own)) = (old, own) else { return old.or(own) };
+    let continued = TimeLimit { time: own.time.max(old.time), ..old };
+    Some(if continued.ends() <= own.ends() { continued } else { own })
 }

@@ -24,6 +24,7 @@ use super::change::Change;
 use super::release::check_not_released;
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
+use crate::levels::ONE_SERVER_LEVEL;
 use crate::limits::EXPIRIES_PER_TICK_MAX;
 use crate::state::State;
 use crate::values::allocation::Allocation;
@@ -118,10 +119,19 @@ impl Change<'_> {
         };
         let priority = priority.unwrap_or(held.priority);
 
-        if (limit, priority) == (held.limit, held.priority) {
+        let mut extensions = held.extensions.clone();
+        if time.is_some() && held.is_restartable() && self.state.feature_level >= ONE_SERVER_LEVEL {
+            if self.is_by_operator() {
+                extensions.operator_time = time;
+            } else if limit != held.limit {
+                extensions.operator_time = None;
+            }
+        }
+
+        if (limit, priority, &extensions) == (held.limit, held.priority, &held.extensions) {
             return Ok(Outcome::Updated(held));
         }
-        Ok(self.put_updated(Allocation { limit, priority, ..Allocation::clone(&held) }))
+        Ok(self.put_updated(Allocation { limit, priority, extensions, ..Allocation::clone(&held) }))
     }
 
     fn new_limit(&mut self, held: &Allocation, time: Millis) -> Result<TimeLimit, Refusal> {

@@ -10,9 +10,12 @@ use itertools::Itertools as _;
 
 use super::State;
 use super::worker::{Worker, WorkerPhase};
+use crate::levels::ONE_SERVER_LEVEL;
 use crate::limits::FAILED_STARTS_TIMEOUT_MS;
 use crate::values::allocation::{Allocation, HeldGpu};
 use crate::values::names::{InstanceName, Millis, WorkerName};
+use crate::values::owner::Owner;
+use crate::values::request::Request;
 use crate::values::vacancy::{OwnedSlot, Vacancy};
 
 /// Most outgoing allocations of a slot that a grant examines. A slot normally has at most one.
@@ -80,6 +83,33 @@ impl State {
         let entries = self.indexes.outgoing.range((slot.clone(), InstanceName::lowest())..);
         let own = entries.take_while(|(of, _)| of == slot).take(OUTGOING_EXAMINED_MAX);
         own.filter_map(|(_, name)| self.allocation(name)).find(|held| self.keeps_place(held))
+    }
+
+    /// The time limit that claims get: the requested one, and for GPUs at most that of the quota.
+    pub(crate) fn allowed_time(
+        &self,
+        owner: &Owner,
+        by: Option<&str>,
+        requested: Option<Millis>,
+        has_gpus: bool,
+    ) -> Option<Millis> {
+        let most = if has_gpus { self.quota_for(owner, by).max_time } else { None };
+        requested.into_iter().chain(most).min()
+    }
+
+    /// Whether a claim with this time limit is a restart of `old`. It is a new arrival if the slot
+    /// has already used that time.
+    pub(crate) fn has_time_left(&self, old: &Allocation, time: Option<Millis>) -> bool {
+        let limit = time.and_then(|time| old.continued_limit(time));
+        self.feature_level < ONE_SERVER_LEVEL
+            || limit.is_none_or(|limit| self.clock.now < limit.ends())
+    }
+
+    /// Like [`State::has_time_left`], for a waiting request.
+    pub(crate) fn can_continue(&self, request: &Request, old: &Allocation) -> bool {
+        let by = request.requested_by.as_deref();
+        let time = self.allowed_time(&request.owner, by, request.time, request.wants_gpus());
+        self.has_time_left(old, time)
     }
 
     /// The vacancies that this version of a worker cannot provide. If it has room for only some,

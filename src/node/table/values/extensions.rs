@@ -21,7 +21,8 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{BorrowDecode, Encode};
 
 use super::clock::Restart;
-use crate::levels::FEATURE_LEVEL_MIN;
+use super::names::Millis;
+use crate::levels::{FEATURE_LEVEL_MIN, ONE_SERVER_LEVEL};
 
 const END_TAG: u8 = 0;
 
@@ -102,6 +103,8 @@ extensions! {
         /// good, so that the slot keeps its place. The stop mark cannot show this, because it
         /// stores only one request.
         2 => is_own_stop: bool, since FEATURE_LEVEL_MIN;
+        /// The time limit that an operator has set for the slot. A restart gets at least this one.
+        3 => operator_time: Millis, since ONE_SERVER_LEVEL;
     }
 }
 

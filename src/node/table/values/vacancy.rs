@@ -8,7 +8,7 @@ use bincode::{BorrowDecode, Encode};
 
 use super::allocation::{Allocation, HeldGpu};
 use super::claim::Claim;
-use super::clock::Restart;
+use super::clock::{Restart, TimeLimit};
 use super::names::{InstanceName, Millis};
 use super::owner::Owner;
 
@@ -84,6 +84,13 @@ impl Allocation {
             && !self.grant.preemptible
             && !self.grant.backfilled
             && self.extensions.is_own_stop.unwrap_or(self.stop.is_none())
+    }
+
+    /// The limit of a restart whose claim and quota give it this time. `None` if this allocation
+    /// has no limit, so that the new one begins with its grant.
+    pub(crate) fn continued_limit(&self, time: Millis) -> Option<TimeLimit> {
+        let time = time.max(self.extensions.operator_time.unwrap_or_default());
+        self.limit.map(|old| TimeLimit { time, ..old })
     }
 
     /// The cluster clock since which the slot has had no working server, if this allocation ends

@@ -47,7 +47,8 @@ impl State {
         if request.preemptible {
             return None;
         }
-        request.slots().find_map(|slot| self.outgoing(&(request.owner.clone(), slot.clone())))
+        let outgoing = |slot: &InstanceName| self.outgoing(&(request.owner.clone(), slot.clone()));
+        request.slots().filter_map(outgoing).find(|old| self.can_continue(request, old))
     }
 }
 
@@ -112,7 +113,7 @@ impl Change<'_> {
         if head.claims.len() > 1 {
             return None;
         }
-        self.without_own_vacancies(&head.owner, &head.claims, |change, own| {
+        self.without_own_vacancies(&self.grantee_of(head), &head.claims, |change, own| {
             let worker = &own.first()?.ended.worker;
             if change.state.excess(&head.owner, &head.claims, head.order_key()).is_some() {
                 return None;
