@@ -101,8 +101,8 @@ pub const VACANCY_TTL_MS: u64 = 30_000;
 /// The time after which a slot whose servers all fail to start no longer keeps its place, in
 /// milliseconds. It lets an operator roll a bad version back.
 pub const FAILED_STARTS_TIMEOUT_MS: u64 = 1_800_000;
-/// Most allocations that one `Tick` asks to end, and most vacancies that it ends. The others follow
-/// with the next ticks.
+/// Most allocations that one `Tick` asks to end, and most vacancies that it examines. The others
+/// follow with the next ticks.
 pub const EXPIRIES_PER_TICK_MAX: usize = 4096;
 /// Most allocations in one `StopIdle` command.
 pub const IDLE_ALLOCATIONS_MAX: usize = 256;

@@ -89,7 +89,8 @@ impl State {
         // be checked.
         for worker in head.reserved_workers().filter_map(|name| self.worker(name)) {
             let (claims, places): (Vec<_>, Vec<_>) = head.reserved_on(&worker.name).unzip();
-            let ended = self.vacancies_on(&worker.name).map(|vacancy| &*vacancy.ended);
+            let others = self.vacancies_on(&worker.name).filter(|v| !self.is_kept_for(v, head));
+            let ended = others.map(|vacancy| &*vacancy.ended);
             let restarting =
                 ended.filter(|held| held.priority >= head.priority && stays(held)).collect_vec();
 

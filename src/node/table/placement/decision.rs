@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use super::budget::Budget;
 use super::gang::Plan;
-use super::queue_search::QueueSearch;
+use super::queue_search::{OpenVacancies, QueueSearch};
 use super::spread::{self, Spread};
 use crate::command::refusal::Refusal;
 use crate::state::State;
@@ -25,6 +25,7 @@ use crate::values::names::{Millis, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::place::Place;
 use crate::values::request::{OrderKey, RequestOptions};
+use crate::values::vacancy::Vacancy;
 
 /// The sender of a request, and the order key that the request has or would have in the queue.
 pub(crate) struct Grantee {
@@ -38,6 +39,8 @@ pub(crate) struct Grantee {
     pub waited: Millis,
     /// The claims get the vacancies of their slots, so they take nothing from any reservation.
     pub fills_vacancies: bool,
+    /// Otherwise, the vacancies on the chosen workers that were open to a waiting restart.
+    pub open_vacancies: Vec<Arc<Vacancy>>,
 }
 
 impl Grantee {
@@ -56,6 +59,7 @@ impl Grantee {
             order_key: self.order_key,
             priority: self.options.priority_over_vacancies(),
             time: self.options.time,
+            open: OpenVacancies::None,
         }
     }
 }

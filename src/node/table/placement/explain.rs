@@ -9,7 +9,7 @@ use super::budget::Budget;
 use super::candidates;
 use super::gpus::{self, FeasibleGpus};
 use super::ports::ports_to_examine;
-use super::queue_search::QueueSearch;
+use super::queue_search::{OpenVacancies, QueueSearch};
 use super::spread::{self, Spread};
 use super::worker_search::{fits, place};
 use crate::command::shortage::{KINDS_SHOWN, Lack};
@@ -86,8 +86,15 @@ fn verdicts(state: &State, claim: &Claim, spread: Option<&Spread>) -> (u64, Vec<
         Revision(state.revision.0 + 1),
     );
     let owner = &Owner::ANONYMOUS; // without claims, the owner has no effect
-    let search =
-        QueueSearch { state, claims: &[], owner, order_key, priority: Some(0), time: None };
+    let search = QueueSearch {
+        state,
+        claims: &[],
+        owner,
+        order_key,
+        priority: Some(0),
+        time: None,
+        open: OpenVacancies::None,
+    };
 
     let check = |worker: &Worker| {
         let fit = |on: &Worker| fits(on, claim, &mut Budget::default()).map(drop);

@@ -87,7 +87,12 @@ pub(crate) struct Plan {
 
 impl Plan {
     /// Places all claims.
-    pub fn new(state: &State, claims: &[Arc<Claim>], spread: Option<&Spread>, budget: &mut Budget) -> Result<Plan, Refused> {
+    pub fn new(
+        state: &State,
+        claims: &[Arc<Claim>],
+        spread: Option<&Spread>,
+        budget: &mut Budget,
+    ) -> Result<Plan, Refused> {
         let order = placement_order(claims);
         let mut plan = Plan::default();
         let mut spread = spread.cloned();

@@ -51,6 +51,29 @@ pub(crate) struct QueueSearch<'a> {
     pub priority: Option<i32>,
     /// The time limit, with which the claims may backfill.
     pub time: Option<Millis>,
+    pub open: OpenVacancies<'a>,
+}
+
+/// The vacancies that a search may use whatever their priority is.
+#[derive(Clone, Copy)]
+pub(crate) enum OpenVacancies<'a> {
+    None,
+    /// Those that are kept for this waiting request.
+    Own(&'a Request),
+    /// In addition, those that [yield](State::yields_to) to it.
+    OwnAndLater(&'a Request),
+}
+
+impl OpenVacancies<'_> {
+    pub(crate) fn includes(self, state: &State, vacancy: &Vacancy) -> bool {
+        match self {
+            OpenVacancies::None => false,
+            OpenVacancies::Own(request) => state.is_kept_for(vacancy, request),
+            OpenVacancies::OwnAndLater(request) => {
+                state.is_kept_for(vacancy, request) || state.yields_to(vacancy, request)
+            }
+        }
+    }
 }
 
 /// A place for each claim, and the allocations that have to end first.
@@ -70,6 +93,7 @@ impl<'a> QueueSearch<'a> {
             order_key: request.order_key(),
             priority: request.options().priority_over_vacancies(),
             time: request.time,
+            open: OpenVacancies::Own(request),
         }
     }
 
@@ -80,7 +104,10 @@ impl<'a> QueueSearch<'a> {
     /// The vacancies on this worker that the request must respect.
     fn vacancies_on(self, worker: &WorkerName) -> impl Iterator<Item = &'a Arc<Vacancy>> + use<'a> {
         let all = self.state.vacancies_on(worker);
-        all.filter(move |vacancy| Some(vacancy.ended.priority) >= self.priority)
+        all.filter(move |vacancy| {
+            Some(vacancy.ended.priority) >= self.priority
+                && !self.open.includes(self.state, vacancy)
+        })
     }
 
     /// Like [`QueueSearch::rival_on`], for a vacancy.

@@ -38,9 +38,8 @@ impl Change<'_> {
     /// Grants a claim that adopts an instance.
     pub(super) fn adopt(&mut self, claim: &Arc<Claim>, to: Grantee) -> Result<Outcome, Refusal> {
         let claims = std::slice::from_ref(claim);
-        let grant = self.without_own_vacancies(&to, claims, |change, _| {
-            change.take_adopted(claim, &to)
-        })?;
+        let grant =
+            self.without_own_vacancies(&to, claims, |change, _| change.take_adopted(claim, &to))?;
 
         // The instance already runs, so it displaces every reservation, even if it is preemptible.
         let order_key = OrderKey { preemptible: to.options.preemptible, ..OrderKey::default() };

@@ -13,6 +13,7 @@ use portwarden_planted::{self as planted, Bug};
 
 use super::access::may_change;
 use super::change::{Change, PORTS_PER_UNIT};
+use super::restarts::continue_limit_of_gpus;
 use crate::command::outcome::{Event, Granted, Outcome};
 use crate::command::refusal::Refusal;
 use crate::limits::ALLOCATIONS_MAX;
@@ -82,6 +83,7 @@ impl Change<'_> {
             confirm_within,
             waited: Millis(0),
             fills_vacancies: false,
+            open_vacancies: Vec::new(),
         }
     }
 
@@ -210,8 +212,8 @@ impl Change<'_> {
             return Ok(Placed::InVacancies(places));
         }
 
-        // A claim that has outgrown its vacancy may still use it. A gang may not, because a claim
-        // of another slot could then get it, with a new time limit.
+        // A claim that has outgrown its vacancy may still use it. A gang may do so only from the
+        // queue, where a claim that gets the place of another slot also continues its time limit.
         if claims.len() > 1 {
             return self.place_as_new(claims, to);
         }
@@ -334,6 +336,7 @@ impl Change<'_> {
                 .heads_waiting_for(&allocation)
                 .any(|head| head.order_key() < to.order_key);
         self.inherit(&mut allocation);
+        continue_limit_of_gpus(&mut allocation, &to.open_vacancies);
 
         let allocation = self.state.put_allocation(allocation);
         self.state.remove_tombstone(&claim.name);

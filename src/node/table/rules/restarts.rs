@@ -1,4 +1,4 @@
-//! A restart is not a new arrival: a slot keeps its place from one allocation to the next (decision
+//! A slot is one long-running server: it keeps its place from one allocation to the next (decision
 //! 52).
 //!
 //! # Example
@@ -21,14 +21,17 @@
 //!   ends if a part of it is taken, or goes out of service.
 //! - A claim of the same owner and slot that fits into it goes before all reservations up to its
 //!   priority. A claim that does not fit competes like a new one, but may use the vacancy too.
+//! - Its 30 s stand still while a waiting request of the slot accepts its worker. It still ends at
+//!   the time limit, and half an hour after the slot's last working server.
+//! - After its first 30 s, a waiting restart that is earlier in the queue may take it.
 //! - The next allocation of the slot inherits the age, wherever it is placed. So the queue sees one
 //!   long-running server, which ends when a vacancy stays unused.
 //! - Its own claim and quota give its time limit, unless an operator has set a longer one. The
 //!   limit counts from the same moment as before. If no time remains, the claim is a new arrival.
 //!
-//! `tests/scripts/restarts` runs these cases.
+//! The scripts `restart*` in `tests/scripts` run these cases.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use itertools::Itertools as _;
@@ -38,12 +41,14 @@ use crate::command::outcome::Event;
 use crate::levels::ONE_SERVER_LEVEL;
 use crate::limits::{EXPIRIES_PER_TICK_MAX, VACANCY_TTL_MS};
 use crate::placement::decision::Grantee;
-use crate::values::allocation::{Allocation, ReleaseReason};
+use crate::state::State;
+use crate::values::allocation::{Allocation, HeldGpu, ReleaseReason};
 use crate::values::claim::Claim;
 use crate::values::clock::{Restart, TimeLimit};
 use crate::values::lifecycle::StopCause;
 use crate::values::names::Millis;
 use crate::values::place::Place;
+use crate::values::request::Request;
 use crate::values::vacancy::{OwnedSlot, Vacancy};
 
 impl Change<'_> {
@@ -163,11 +168,60 @@ impl Change<'_> {
         new.extensions.restart = Some(Arc::new(restart));
     }
 
-    pub(super) fn expire_vacancies(&mut self) {
+    /// Lets the time since `from` pass for the vacancies, except for those whose slots wait.
+    /// Returns true if one has outlasted its first 30 s, so that earlier restarts may take it.
+    pub(super) fn advance_vacancies(&mut self, from: Millis) -> bool {
         let now = self.state.clock.now;
-        let due = self.state.indexes.vacancy_ends.iter().take_while(|(until, _)| *until <= now);
-        for (_, slot) in due.take(EXPIRIES_PER_TICK_MAX).cloned().collect_vec() {
-            self.forfeit_vacancy(&slot);
+        let mut has_prolonged = false;
+
+        for vacancy in self.state.first_vacancies() {
+            let until = match self.state.request_for(&vacancy) {
+                // The request is a new arrival, so no restart will come.
+                Some(request) if !self.state.can_continue(request, &vacancy.ended) => now,
+                Some(request) if self.state.accepts_worker_of(request, &vacancy) => {
+                    vacancy.until_after_pause(from, now)
+                }
+                _ => vacancy.until,
+            };
+
+            if until <= now {
+                self.forfeit_vacancy(&vacancy.key());
+            } else if until != vacancy.until {
+                self.work += 1;
+                has_prolonged |= vacancy.is_prolonged(now) && !vacancy.is_prolonged(from);
+                self.state.take_vacancy(&vacancy.key());
+                self.state.put_vacancy(Arc::new(Vacancy { until, ..Vacancy::clone(&vacancy) }));
+            }
+        }
+        has_prolonged
+    }
+
+    /// Schedules the requests for which vacancies are kept, also those that are no heads.
+    pub(super) fn schedule_waiting_restarts(&mut self) {
+        let state = &*self.state;
+        let vacancies = state.first_vacancies();
+        let requests = vacancies.iter().filter_map(|vacancy| state.request_for(vacancy));
+        let requests: BTreeMap<_, _> =
+            requests.map(|request| (request.arrived, request.clone())).collect();
+
+        for request in requests.values() {
+            self.work += 1;
+            self.state.schedule_restart(request);
+        }
+    }
+
+    /// Ends those of the `open` vacancies that a restart has just taken. A share of a GPU could
+    /// otherwise displace another vacancy on it, which did not have to yield.
+    pub(super) fn end_yielded_vacancies(&mut self, open: &[Arc<Vacancy>]) {
+        let slots: BTreeSet<_> = open.iter().map(|vacancy| vacancy.key()).collect();
+        let workers: BTreeSet<_> = open.iter().map(|vacancy| &vacancy.ended.worker).collect();
+
+        for name in workers {
+            let Some(worker) = self.state.worker(name) else { continue };
+            let is_open = |vacancy: &Vacancy| slots.contains(&vacancy.key());
+            for vacancy in self.state.displaced_among(worker, is_open) {
+                self.forfeit_vacancy(&vacancy.key());
+            }
         }
     }
 
@@ -210,6 +264,39 @@ impl Change<'_> {
         self.schedule_around(&vacancy.ended);
         self.state.schedule_quota(&vacancy.ended.owner);
         Some(vacancy)
+    }
+}
+
+impl State {
+    /// The vacancies that a tick examines: those that expire first.
+    fn first_vacancies(&self) -> Vec<Arc<Vacancy>> {
+        let first = self.indexes.vacancy_ends.iter().take(EXPIRIES_PER_TICK_MAX);
+        first.map(|(_, slot)| self.vacancies[slot].clone()).collect()
+    }
+
+    /// Whether the request's claim for the slot of a vacancy may be placed on its worker.
+    fn accepts_worker_of(&self, request: &Request, vacancy: &Vacancy) -> bool {
+        let claim = request.claims.iter().find(|claim| claim.slot == vacancy.ended.claim.slot);
+        let (Some(claim), Some(worker)) = (claim, self.worker(&vacancy.ended.worker)) else {
+            return false;
+        };
+        claim.placement.accepts(worker) && !claim.excludes_worker(worker)
+    }
+}
+
+/// Shortens the limit of an allocation that gets a GPU from one of its owner's `open` vacancies.
+/// Otherwise an owner could evade its `max_time` by passing the GPU from slot to slot.
+pub(super) fn continue_limit_of_gpus(new: &mut Allocation, open: &[Arc<Vacancy>]) {
+    for old in open.iter().map(|vacancy| &vacancy.ended) {
+        let was_held = |gpu: &HeldGpu| old.gpus.iter().any(|held| held.index == gpu.index);
+        let is_taken = old.worker == new.worker && new.gpus.iter().any(was_held);
+
+        if let Some(own) = new.limit.filter(|_| is_taken && old.owner == new.owner)
+            && let Some(continued) = old.continued_limit(own.time)
+            && continued.ends() < own.ends()
+        {
+            new.limit = Some(continued);
+        }
     }
 }
 

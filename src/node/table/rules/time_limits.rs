@@ -84,9 +84,14 @@ impl Change<'_> {
             let time = held.limit.map(|limit| limit.time).unwrap_or_default();
             self.ask_to_stop(&held.clone(), StopCause::Expired, &format!("its limit is {time}"));
         }
-        self.expire_vacancies();
-        if from.0 / REVIEW_INTERVAL.0 != now.0 / REVIEW_INTERVAL.0 {
+        let has_prolonged = self.advance_vacancies(from);
+
+        let is_review_due = from.0 / REVIEW_INTERVAL.0 != now.0 / REVIEW_INTERVAL.0;
+        if is_review_due {
             self.state.schedule_all();
+        }
+        if is_review_due || has_prolonged {
+            self.schedule_waiting_restarts();
         }
         Outcome::Clock(now)
     }

@@ -11,9 +11,7 @@ use itertools::Itertools as _;
 
 use super::queue::check_queue;
 use crate::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
-use crate::limits::{
-    GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX, VACANCY_TTL_MS,
-};
+use crate::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
 use crate::state::State;
 use crate::state::free_capacity::Free;
 use crate::state::free_index::{FreeSets, scopes};
@@ -29,6 +27,7 @@ use crate::values::names::{
     COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, WorkerName,
 };
 use crate::values::owner::Owner;
+use crate::values::vacancy::VACANCY_SPAN;
 use crate::values::worker_spec::{GpuShare, uuids};
 
 /// Checks all invariants.
@@ -390,7 +389,7 @@ fn check_vacancies(state: &State) -> Result<(), String> {
             return fail("its allocation cannot have left one");
         }
         if ![ended.grant.clock, vacancy.since, state.clock.now].is_sorted()
-            || vacancy.until.since(state.clock.short_until) > Millis(VACANCY_TTL_MS)
+            || vacancy.until.since(state.clock.now) > VACANCY_SPAN
             || ended.limit.is_some_and(|limit| limit.starts > state.clock.short_until)
         {
             return fail("its times are ahead of the clock");

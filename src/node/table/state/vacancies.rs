@@ -3,6 +3,7 @@
 //! A worker does not list its vacancies as holders, because no program uses them. Searches mark
 //! them as held on a copy of the worker, like the reservations of the queue.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::sync::Arc;
 
@@ -112,12 +113,71 @@ impl State {
         self.has_time_left(old, time)
     }
 
+    /// The request of the same owner that waits for the slot of a vacancy. Below
+    /// [`ONE_SERVER_LEVEL`], a vacancy does not depend on it.
+    pub(crate) fn request_for(&self, vacancy: &Vacancy) -> Option<&Arc<Request>> {
+        let request = self.queue.for_slot(vacancy.slot())?;
+        let counts = self.feature_level >= ONE_SERVER_LEVEL && request.owner == vacancy.ended.owner;
+        counts.then_some(request)
+    }
+
+    /// Whether the request is the restart that the vacancy is kept for.
+    pub(crate) fn is_kept_for(&self, vacancy: &Vacancy, request: &Request) -> bool {
+        self.request_for(vacancy).is_some_and(|own| own.arrived == request.arrived)
+            && self.can_continue(request, &vacancy.ended)
+    }
+
+    /// The vacancies that are kept for a waiting request.
+    pub(crate) fn vacancies_for<'a>(
+        &'a self,
+        request: &'a Request,
+    ) -> impl Iterator<Item = &'a Arc<Vacancy>> {
+        let own = |slot: &InstanceName| self.vacancies.get(&(request.owner.clone(), slot.clone()));
+        request.slots().filter_map(own).filter(move |vacancy| self.is_kept_for(vacancy, request))
+    }
+
+    /// The table as the quota of a waiting request sees it: its grant ends its vacancies.
+    pub(crate) fn without_vacancies_for(&self, request: &Request) -> Cow<'_, State> {
+        let mut rest = Cow::Borrowed(self);
+        for vacancy in self.vacancies_for(request) {
+            rest.to_mut().take_vacancy(&vacancy.key());
+        }
+        rest
+    }
+
+    /// Whether a waiting restart may take the vacancy of a later one. Otherwise two slots that each
+    /// need the other's place would both stay down.
+    pub(crate) fn yields_to(&self, vacancy: &Vacancy, restart: &Request) -> bool {
+        let is_later = |other: &Arc<Request>| {
+            self.queue.restart_order(restart) < self.queue.restart_order(other)
+        };
+        vacancy.is_prolonged(self.clock.now)
+            && self.request_for(vacancy).is_some_and(is_later)
+            && (restart.owner != vacancy.ended.owner || self.can_continue(restart, &vacancy.ended))
+    }
+
+    /// Whether a part of the GPU is kept for a restart.
+    pub fn has_vacancy_on(&self, worker: &WorkerName, gpu: u32) -> bool {
+        let mut kept = self.vacancies_on(worker).flat_map(|vacancy| vacancy.ended.gpus.iter());
+        kept.any(|held| held.index == gpu)
+    }
+
     /// The vacancies that this version of a worker cannot provide. If it has room for only some,
     /// those of the highest priority stay.
     pub(crate) fn displaced_vacancies(&self, worker: &Worker) -> Vec<Arc<Vacancy>> {
+        self.displaced_among(worker, |_| false)
+    }
+
+    /// Like [`State::displaced_vacancies`], but those for which `goes_first` holds are the first to
+    /// lose their room.
+    pub(crate) fn displaced_among(
+        &self,
+        worker: &Worker,
+        goes_first: impl Fn(&Vacancy) -> bool,
+    ) -> Vec<Arc<Vacancy>> {
         let mut rest = worker.clone();
         self.vacancies_on(&worker.name)
-            .sorted_by_key(|vacancy| Reverse(vacancy.ended.priority))
+            .sorted_by_cached_key(|vacancy| (goes_first(vacancy), Reverse(vacancy.ended.priority)))
             .filter(|vacancy| {
                 !(worker.has_in_service(&vacancy.ended.gpus) && rest.set_aside(vacancy))
             })

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use itertools::Itertools as _;
 
-use super::restart_promises::{self, awaits_predecessor, filled_vacancy};
+use super::restart_promises::{self, awaits_predecessor, filled_vacancy, kept_for};
 use crate::make::{ORIGIN, force_now};
 use crate::*;
 
@@ -98,7 +98,11 @@ pub fn check_settled(state: &State) -> Checked {
         let counts =
             |other: &&Arc<Request>| other.owner == head.owner && other.reservation().is_some();
         let reserved = sum(state.requests().filter(counts).map(|other| wanted(&other.claims, 0)));
-        let amounts = held_by(state, &head.owner).into_iter().zip(reserved);
+        let mut rest = state.clone();
+        for vacancy in state.requests().filter(counts).flat_map(|other| kept_for(state, other)) {
+            rest.take_vacancy(&vacancy.key());
+        }
+        let amounts = held_by(&rest, &head.owner).into_iter().zip(reserved);
         for ((held, wanted), limit) in amounts.zip(limits_of(state, &head.owner)) {
             ensure!(wanted == 0 || held + wanted <= limit, "{name} reserves above its quota");
         }
@@ -161,7 +165,14 @@ fn check_times(state: &State) -> Checked {
         let old = state.request(head.name()).and_then(|old| old.reservation());
         old.zip(head.reservation()).is_some_and(|(old, new)| !new.has_victims && old != new)
     };
-    let events = rescanned(state).1.into_iter().take_while(|event| !is_move(event));
+    // So is the grant of a restart that depends on several workers, or on the place of another one.
+    let has_old_vacancy = state.vacancies().any(|vacancy| now - vacancy.since.0 > 30_000);
+    let may_lag = |event: &Event| {
+        let Event::Dequeued { request, .. } = event else { return false };
+        kept_for(state, request).next().is_some() && (request.claims.len() > 1 || has_old_vacancy)
+    };
+    let events = rescanned(state).1.into_iter();
+    let events = events.take_while(|event| !is_move(event) && !may_lag(event));
     match events.filter_map(|event| event.allocation().cloned()).find(|held| held.stop.is_none()) {
         Some(held) => Err(format!("{} waits, but a new scan grants it", held.name())),
         None => Ok(()),
@@ -256,6 +267,18 @@ impl Step<'_> {
                     && head_fits(self.before, head)
             };
             ensure!(!heads(self.before).any(is_skipped), "{name} passes a higher priority");
+            return Ok(());
+        }
+
+        // The head of its line could not have used its vacancies.
+        if kept_for(self.before, granted).next().is_some() && !self.before.queue.is_head(granted) {
+            let is_skipped = |head: &Arc<Request>| {
+                (head.preemptible, Reverse(head.priority))
+                    <= (granted.preemptible, Reverse(granted.priority))
+                    && is_surely_within_quota(self.before, head)
+                    && head_fits(self.before, head)
+            };
+            ensure!(!heads(self.before).any(is_skipped), "{name} passes a head that fits");
             return Ok(());
         }
 

@@ -6,26 +6,33 @@ use crate::*;
 
 /// Half a minute, and the two short ticks before a time limit starts.
 const VACANT_MAX_MS: u64 = 32_000;
+const HALF_HOUR_MS: u64 = 1_800_000;
 
 pub(super) fn check_step(before: &State, events: &[Event], after: &State) -> Result<(), String> {
     let now = after.clock().now;
     for vacancy in after.vacancies() {
+        let old = find(before, vacancy);
+        let until = old.map_or(Millis(now.0 + VACANT_MAX_MS), |old| due_until(before, old, now));
         let is_late = vacancy.ended.limit.is_some_and(|limit| limit.ends() <= now);
-        if is_late || now.since(vacancy.since).0 >= VACANT_MAX_MS {
+        if is_late || vacancy.until <= now || vacancy.until > until {
             return Err(format!("{vacancy} is awaited for too long"));
         }
-        if !has(before, vacancy) && !events.iter().any(|event| may_begin(vacancy, event)) {
+        if old.is_some() && vacancy.until < until {
+            return Err(format!("{vacancy} has lost time"));
+        }
+        if old.is_none() && !events.iter().any(|event| may_begin(vacancy, event)) {
             return Err(format!("{vacancy} is awaited without a reason"));
         }
     }
 
     for vacancy in before.vacancies() {
-        if !has(after, vacancy) && !events.iter().any(|event| may_end(vacancy, event)) {
+        let is_gone = find(after, vacancy).is_none();
+        if is_gone && !events.iter().any(|event| may_end(before, vacancy, event)) {
             return Err(format!("{vacancy} has lost its place"));
         }
         for event in events {
             if let Event::Allocated(held) = event {
-                check_grant(vacancy, held)?;
+                check_grant(before, vacancy, held)?;
             }
         }
     }
@@ -73,6 +80,80 @@ fn is_due(state: &State, vacancy: &Vacancy, request: &Request) -> bool {
         && request.owner == ended.owner
         && !request.preemptible
         && !is_outranked
+        && is_restart_at(state, request, vacancy, state.clock().now)
+}
+
+/// Whether the request waits for the slot of the vacancy, and the slot has not used up its time.
+fn is_restart_at(state: &State, request: &Request, vacancy: &Vacancy, now: Millis) -> bool {
+    let quota = state.quota_for(&request.owner, request.requested_by.as_deref());
+    let time =
+        request.time.into_iter().chain(quota.max_time.filter(|_| request.wants_gpus())).min();
+    request.owner == vacancy.ended.owner
+        && request.slots().any(|slot| slot == vacancy.slot())
+        && (is_level_10(state) || !is_used_up(&vacancy.ended, time, now))
+}
+
+/// Whether a restart of `old` with this time limit would have no time left.
+fn is_used_up(old: &Allocation, time: Option<Millis>, now: Millis) -> bool {
+    let (Some(limit), Some(time)) = (old.limit, time) else { return false };
+    now.since(limit.starts) >= time.max(old.extensions.operator_time.unwrap_or_default())
+}
+
+fn is_level_10(state: &State) -> bool {
+    state.feature_level == 10
+}
+
+fn request_of<'a>(state: &'a State, vacancy: &Vacancy) -> Option<&'a Arc<Request>> {
+    let mut own = state.requests().filter(|request| request.owner == vacancy.ended.owner);
+    own.find(|request| request.slots().any(|slot| slot == vacancy.slot()))
+}
+
+/// The expiry that a vacancy of `before` must have once the clock shows `now`.
+fn due_until(before: &State, vacancy: &Vacancy, now: Millis) -> Millis {
+    let (ended, step) = (&vacancy.ended, now.since(before.clock().now));
+    let request = request_of(before, vacancy).filter(|_| step.0 > 0 && !is_level_10(before));
+    let (Some(request), Some(worker)) = (request, before.worker(&ended.worker)) else {
+        return vacancy.until;
+    };
+    if !is_restart_at(before, request, vacancy, now) {
+        return now;
+    }
+
+    let mut own = request.claims.iter().filter(|claim| claim.slot == ended.claim.slot);
+    if !own.any(|claim| claim.placement.accepts(worker) && !claim.excludes_worker(worker)) {
+        return vacancy.until;
+    }
+    let ends = [vacancy.until.0 + step.0, ended.down_since(vacancy.since).0 + HALF_HOUR_MS];
+    let end = ends.map(Millis).into_iter().chain(ended.limit.map(TimeLimit::ends)).min();
+    end.unwrap_or_default().max(vacancy.until)
+}
+
+/// The vacancies that a waiting request may use beyond an exact restart.
+pub(super) fn kept_for<'a>(
+    state: &'a State,
+    request: &'a Request,
+) -> impl Iterator<Item = &'a Arc<Vacancy>> {
+    let now = state.clock().now;
+    let all = state.vacancies().filter(|_| !is_level_10(state));
+    all.filter(move |vacancy| is_restart_at(state, request, vacancy, now))
+}
+
+/// Whether the allocation comes from a waiting restart that may use the vacancy: that of another
+/// member of its gang, or after the first 30 s that of a later restart.
+fn is_open_to(before: &State, vacancy: &Vacancy, held: &Allocation) -> bool {
+    let Some(request) = before.request(held.name()) else { return false };
+    let Some(other) = request_of(before, vacancy) else { return false };
+    if other == request {
+        return kept_for(before, request).any(|own| **own == *vacancy);
+    }
+
+    let position = |request: &Request| {
+        let OrderKey { preemptible, priority_gap, .. } = request.order_key();
+        (preemptible, priority_gap, !before.queue.is_head(request), request.order_key())
+    };
+    kept_for(before, request).next().is_some()
+        && before.clock().now.since(vacancy.since).0 >= VACANT_MAX_MS
+        && position(request) < position(other)
 }
 
 /// Whether an allocation of the head's owner and slot is about to end.
@@ -106,8 +187,8 @@ pub(super) fn filled_vacancy<'a>(before: &'a State, held: &Allocation) -> Option
     })
 }
 
-fn has(state: &State, vacancy: &Arc<Vacancy>) -> bool {
-    state.vacancies().any(|other| other == vacancy)
+fn find<'a>(state: &'a State, vacancy: &Vacancy) -> Option<&'a Arc<Vacancy>> {
+    state.vacancies().find(|other| other.ended == vacancy.ended && other.since == vacancy.since)
 }
 
 fn is_in_slot(vacancy: &Vacancy, held: &Allocation) -> bool {
@@ -128,15 +209,13 @@ fn may_begin(vacancy: &Vacancy, event: &Event) -> bool {
         && matches!(cause, None | Some(StopCause::Requested | StopCause::Released))
 }
 
-fn may_end(vacancy: &Vacancy, event: &Event) -> bool {
+fn may_end(before: &State, vacancy: &Vacancy, event: &Event) -> bool {
     let ended = &vacancy.ended;
     match event {
-        Event::Tick(now) => {
-            now.since(vacancy.since).0 >= VACANT_MAX_MS
-                || ended.limit.is_some_and(|limit| limit.ends() <= *now)
-        }
+        Event::Tick(now) => due_until(before, vacancy, *now) <= *now,
         Event::Allocated(held) => {
-            is_in_slot(vacancy, held) || held.worker == ended.worker && outranks(held, vacancy)
+            let may_take = outranks(held, vacancy) || is_open_to(before, vacancy, held);
+            is_in_slot(vacancy, held) || held.worker == ended.worker && may_take
         }
         Event::Released { allocation, .. } => is_in_slot(vacancy, allocation),
         Event::Worker(worker) => worker.name == ended.worker,
@@ -146,23 +225,42 @@ fn may_end(vacancy: &Vacancy, event: &Event) -> bool {
     }
 }
 
-/// A restart continues the age and the time limit. Any other claim needs a higher priority to get a
-/// whole GPU of the vacancy, even in a gang with the restart.
-fn check_grant(vacancy: &Vacancy, held: &Allocation) -> Result<(), String> {
+/// No grant holds a GPU for longer than one server could have: it either continues the age and the
+/// time limit of the vacancy, or has a right to the GPU as a new arrival.
+fn check_grant(before: &State, vacancy: &Vacancy, held: &Allocation) -> Result<(), String> {
     let (name, old) = (held.name(), &vacancy.ended);
-    if is_in_slot(vacancy, held) {
-        let keeps_limit = old.limit.is_none_or(|old| {
-            held.limit.is_some_and(|new| new.starts == old.starts || new.ends() <= old.ends())
-        });
-        if held.grant.clock != old.grant.clock || !keeps_limit {
+    let is_taken =
+        |gpu: &HeldGpu| gpu.exclusive && held.gpus.iter().any(|new| new.index == gpu.index);
+    let takes_gpu = held.worker == old.worker && old.gpus.iter().any(is_taken);
+    let keeps_start = match (old.limit, held.limit) {
+        (Some(old), Some(new)) if is_level_10(before) => {
+            new.starts == old.starts || new.ends() <= old.ends()
+        }
+        (Some(_), None) => !is_level_10(before),
+        (Some(limit), Some(new)) => {
+            let extension = old.extensions.operator_time.unwrap_or_default();
+            new.starts <= limit.starts || new.ends().0 <= limit.starts.0 + extension.0
+        }
+        (None, _) => true,
+    };
+
+    if is_in_slot(vacancy, held) && held.extensions.restart.is_some() {
+        if held.grant.clock != old.grant.clock || !keeps_start {
             return Err(format!("{name} has gained time by {vacancy}"));
         }
         return Ok(());
     }
 
-    let is_taken =
-        |gpu: &HeldGpu| gpu.exclusive && held.gpus.iter().any(|new| new.index == gpu.index);
-    if held.worker == old.worker && old.gpus.iter().any(is_taken) && !outranks(held, vacancy) {
+    let is_new_arrival = is_in_slot(vacancy, held);
+    let time = held.limit.map(|limit| limit.time);
+    if is_new_arrival && (is_level_10(before) || !is_used_up(old, time, before.clock().now)) {
+        return Err(format!("{name} does not continue {vacancy}"));
+    }
+
+    let may_take = outranks(held, vacancy)
+        || is_new_arrival && before.queue_len() == 0
+        || is_open_to(before, vacancy, held) && (held.owner != old.owner || keeps_start);
+    if takes_gpu && !may_take {
         return Err(format!("{name} takes a GPU from {vacancy}"));
     }
     Ok(())

@@ -591,6 +591,32 @@ fn vacancies() -> Vec<Command> {
     commands
 }
 
+/// Two servers spread. One keeps its place while a larger version waits, and is rolled back with
+/// the time that an operator has given it. The table is empty.
+fn one_server() -> Vec<Command> {
+    let replica = |slot, name| Claim {
+        slot: Some(instance(slot)),
+        ..claim(name, "any").select("", Policy::Spread).gpus_alone(1)
+    };
+    let tick = |from| Command::Tick { from: Millis(from), elapsed: Millis(60_000), under: LEADER };
+    let (token, hour) = (Token(5), Millis(3_600_000));
+    let short = RequestOptions { time: Some(Millis(10_000)), ..RequestOptions::default() };
+    vec![
+        grant_lease(10_000),
+        register("v1", machine(&[(4, "L4", 24)])),
+        register("v2", machine(&[(1, "L4", 24)])),
+        allocate(&[replica("va", "va.old")]),
+        allocate(&[replica("vb", "vb.old")]),
+        update_options("vb.old", token, Some(hour), None),
+        release_exited("vb.old", token, 0),
+        submit(&[replica("vb", "vb.large").gpus_alone(4)], waiting(LeaseId(1))),
+        tick(0),
+        tick(1000),
+        tick(2000),
+        submit(&[replica("vb", "vb.new")], short),
+    ]
+}
+
 /// Only an adoption or a first confirmation marks an instance as starting. The table is empty.
 fn readiness() -> Vec<Command> {
     let identity = Some(golden_identity("b-9"));
@@ -655,6 +681,9 @@ fn play(level: u32) -> String {
     played += &play_group(&mut State::at_level(level), "waiting slots", waiting_slots());
     played += &play_group(&mut State::at_level(level), "readiness", readiness());
     played += &play_group(&mut State::at_level(level), "vacancies", vacancies());
+    if level >= 11 {
+        played += &play_group(&mut State::at_level(level), "one server", one_server());
+    }
     played
 }
 

@@ -41,7 +41,9 @@ const RESULTS: [&str; 17] = [
 ];
 
 /// The same for the sequences with services.
-const RESTART_RESULTS: [&str; 14] = [
+const RESTART_RESULTS: [&str; 16] = [
+    "prolonged",
+    "out of time",
     "given up",
     "restarted from the queue",
     "slot granted",
@@ -66,10 +68,16 @@ enum Op {
         claims: Vec<Claim>,
         options: RequestOptions,
     },
-    /// The owner of a vacancy requests the same again.
-    Restart(usize),
+    /// The owner of a vacancy requests the same again, for this many minutes.
+    Restart(usize, Option<u64>),
     /// The owner of an allocation with a slot stops it, and waits for the same again.
     RollOut(usize),
+    /// The owner of an allocation with a slot releases it, and waits for more GPUs, for this many
+    /// minutes.
+    Grow(usize, u32, Option<u64>),
+    /// The owner of an allocation with a slot and a time limit releases it, and requests the same
+    /// for a second. With `true`, it waits.
+    Shorten(usize, bool),
     /// Releases an allocation with a slot.
     Crash(usize),
     /// This caller asks an allocation with a slot to end.
@@ -261,8 +269,11 @@ fn any_op_with_services() -> impl Strategy<Value = Op> {
         45 => any_op(),
         20 => any_server(),
         12 => (0..64_usize).prop_map(Op::Crash),
-        8 => (0..64_usize).prop_map(Op::Restart),
+        8 => (0..64_usize, any_minutes()).prop_map(|(n, time)| Op::Restart(n, time)),
+        12 => (0..64_usize, 1..=3_u32, any_minutes())
+            .prop_map(|(n, more, time)| Op::Grow(n, more, time)),
         8 => (0..64_usize).prop_map(Op::RollOut),
+        12 => (0..64_usize, any::<bool>()).prop_map(|(n, waits)| Op::Shorten(n, waits)),
         3 => (0..64_usize, any::<bool>()).prop_map(|(n, releases)| Op::Retire(n, releases)),
         2 => (0..64_usize).prop_map(Op::GiveUp),
         3 => select(vec![WorkerPhase::Lost, WorkerPhase::Ready])
@@ -270,7 +281,8 @@ fn any_op_with_services() -> impl Strategy<Value = Op> {
         5 => (0..64_usize).prop_map(Op::Confirm),
         5 => (0..64_usize, select(OWNERS.to_vec()), kind)
             .prop_map(|(n, by, kind)| Op::StopServer(n, by, kind)),
-        5 => select(vec![10_000, 25_000, 1_000_000]).prop_map(|ms| Op::Wait(Millis(ms))),
+        10 => select(vec![10_000, 25_000, 40_000, 400_000, 1_000_000])
+            .prop_map(|ms| Op::Wait(Millis(ms))),
     ]
 }
 
@@ -283,6 +295,11 @@ fn nth_server(state: &State, n: usize) -> Option<&Arc<Allocation>> {
     nth(state.allocations_after(None).filter(|held| held.claim.slot.is_some()), n)
 }
 
+fn nth_limited_server(state: &State, n: usize) -> Option<&Arc<Allocation>> {
+    let all = state.allocations_after(None);
+    nth(all.filter(|held| held.claim.slot.is_some() && held.limit.is_some()), n)
+}
+
 fn nth<T>(items: impl Iterator<Item = T>, n: usize) -> Option<T> {
     let mut all: Vec<_> = items.collect();
     (!all.is_empty()).then(|| all.swap_remove(n % all.len()))
@@ -292,11 +309,14 @@ impl Op {
     fn origin(&self, state: &State) -> Origin {
         let caller = match self {
             Op::Submit { owner, .. } | Op::StopServer(_, owner, _) => Some(*owner),
-            Op::Restart(n) | Op::GiveUp(n) => {
+            Op::Restart(n, _) | Op::GiveUp(n) => {
                 nth(state.vacancies(), *n).and_then(|vacancy| vacancy.ended.grant.by.as_deref())
             }
-            Op::RollOut(n) | Op::Retire(n, _) => {
+            Op::RollOut(n) | Op::Grow(n, ..) | Op::Retire(n, _) => {
                 nth_server(state, *n).and_then(|held| held.grant.by.as_deref())
+            }
+            Op::Shorten(n, _) => {
+                nth_limited_server(state, *n).and_then(|held| held.grant.by.as_deref())
             }
             _ => None,
         };
@@ -323,9 +343,9 @@ impl Op {
                     },
                 )
             }
-            Op::Restart(n) => {
+            Op::Restart(n, time) => {
                 let ended = &nth(state.vacancies(), *n)?.ended;
-                let time = ended.limit.map(|limit| limit.time);
+                let time = time.map(minutes).or(ended.limit.map(|limit| limit.time));
                 let options =
                     RequestOptions { priority: ended.priority, time, ..Default::default() };
                 submit(&[name((0, &ended.claim))], options)
@@ -335,6 +355,20 @@ impl Op {
                 let options = RequestOptions { priority: old.priority, ..waiting(lease(0)?) };
                 let request = submit(&[name((0, &old.claim))], options);
                 return Some(vec![stop(old.name().as_str(), old.token, ""), request]);
+            }
+            Op::Grow(n, more, time) => {
+                let old = server(n)?;
+                let larger = name((0, &old.claim)).gpus_alone(old.gpus.len() as u32 + more);
+                let options = RequestOptions { time: time.map(minutes), ..waiting(lease(0)?) };
+                let request = submit(&[larger], options);
+                return Some(vec![release_closed(old.name().as_str(), old.token), request]);
+            }
+            Op::Shorten(n, waits) => {
+                let old = nth_limited_server(state, *n)?;
+                let (time, wait) = (Some(Millis(1000)), lease(0).filter(|_| *waits));
+                let options = RequestOptions { time, wait, ..Default::default() };
+                let request = submit(&[name((0, &old.claim))], options);
+                return Some(vec![release_closed(old.name().as_str(), old.token), request]);
             }
             Op::Crash(n) => server(n).map(|held| release(held.name().as_str(), held.token))?,
             Op::StopServer(n, _, kind) => {
@@ -413,6 +447,9 @@ impl Run {
         let (Applied { outcome, .. }, events) = apply(&mut self.state, origin, command);
         promises::check_step(&before, command, &events, &self.state).unwrap();
         self.servers.note_stop(&before, origin, command);
+        if outcome.is_ok() {
+            self.servers.note_update(command);
+        }
         self.servers.check(&before, command, &events, &self.state);
         if let Some(copy) = &mut self.copy {
             assert_eq!(apply(copy, origin, command).0.outcome, outcome);
@@ -432,6 +469,14 @@ impl Run {
             Event::Allocated(held) if held.grant.backfilled => Some("backfilled"),
             Event::Allocated(held) if held.extensions.restart.is_some() => {
                 Some(if is_from_queue { "restarted from the queue" } else { "restarted" })
+            }
+            Event::Allocated(held)
+                if before.vacancies().any(|v| held.owned_slot() == Some(v.key())) =>
+            {
+                Some("out of time")
+            }
+            Event::Tick(now) if self.state.vacancies().any(|v| v.is_prolonged(*now)) => {
+                Some("prolonged")
             }
             Event::Allocated(held) if held.claim.slot.is_some() && is_from_queue => {
                 Some("slot granted")
@@ -472,7 +517,7 @@ impl Run {
             let all = self.state.allocations_after(None);
             commands.extend(all.map(|held| release_closed(held.name().as_str(), held.token)));
             if self.state.vacancies().next().is_some() {
-                commands.extend(Op::Wait(minutes(1)).commands(&self.state).unwrap());
+                commands.extend(Op::Wait(minutes(31)).commands(&self.state).unwrap());
             }
             if commands.is_empty() {
                 break;

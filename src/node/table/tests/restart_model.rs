@@ -20,9 +20,20 @@ struct Start {
     granted: Millis,
     /// Since then, all earlier starts of the slot have failed.
     failing_since: Millis,
+    /// The time limit that an operator has set for the slot.
+    extension: Option<Millis>,
 }
 
 impl Servers {
+    /// Notes a successful `Update` of a time limit. In these tests, only operators send it.
+    pub(super) fn note_update(&mut self, command: &Command) {
+        if let Command::Update { name, time: Some(time), .. } = command
+            && let Some(start) = self.starts.get_mut(name)
+        {
+            start.extension = Some(*time);
+        }
+    }
+
     /// Notes a command that asks allocations to end. `state` is the table before it.
     pub(super) fn note_stop(&mut self, state: &State, origin: &Origin, command: &Command) {
         if let Command::StopForGood { name, .. } | Command::ReleaseForGood { name, .. } = command {
@@ -49,7 +60,7 @@ impl Servers {
     ) {
         for event in events {
             match event {
-                Event::Allocated(held) => self.note_grant(before, held),
+                Event::Allocated(held) => self.note_grant(before, command, held),
                 Event::Stopping(held) if !matches!(command, Command::Stop { .. }) => {
                     self.stopped_by_others.insert(held.name().clone());
                 }
@@ -66,10 +77,21 @@ impl Servers {
                 _ => {}
             }
         }
+
+        for vacancy in after.vacancies() {
+            let down = after.clock().now.since(self.failing_since(&vacancy.ended, vacancy.since));
+            assert!(down.0 < 30 * MINUTE_MS + 32_000, "{vacancy} has waited for {down}");
+        }
     }
 
-    fn note_grant(&mut self, before: &State, held: &Allocation) {
+    fn note_grant(&mut self, before: &State, command: &Command, held: &Allocation) {
         let now = before.clock().now;
+        let requested = match command {
+            Command::Allocate { options, .. } => options.time,
+            _ => before.request(held.name()).unwrap().time,
+        };
+        let time = allowed_time(before, held, requested);
+
         let is_in_slot =
             |old: &Allocation| old.owner == held.owner && old.claim.slot == held.claim.slot;
         let vacancy = before.vacancies().find(|vacancy| is_in_slot(&vacancy.ended));
@@ -77,13 +99,40 @@ impl Servers {
             .allocations_after(None)
             .find(|old| is_in_slot(old) && old.is_leaving() && self.deserves_place(before, old));
 
-        let (first_grant, failing_since) = match (vacancy, outgoing) {
-            (Some(old), _) => (old.ended.grant.clock, self.failing_since(&old.ended, old.since)),
-            (None, Some(old)) => (old.grant.clock, self.failing_since(old, now)),
-            (None, None) => (now, now),
-        };
+        let previous =
+            vacancy.map(|old| (&old.ended, old.since)).or(outgoing.map(|old| (old, now)));
+        let previous = previous
+            .filter(|(old, _)| self.continued(old, time).is_none_or(|limit| now < limit.ends()));
+
+        let mut start = Start { granted: now, failing_since: now, extension: None };
+        let mut first_grant = now;
+        let mut limit = time.map(|time| TimeLimit { time, starts: Millis(now.0 + 2000) });
+        if let Some((old, end)) = previous {
+            first_grant = old.grant.clock;
+            start.failing_since = self.failing_since(old, end);
+            if let Some(continued) = self.continued(old, time) {
+                limit = Some(continued);
+                start.extension = self.starts[old.name()].extension;
+            }
+        }
+
+        // The `promises` check a grant from the queue that takes the GPU of another slot.
+        let may_end_earlier = *command == Command::Dispatch
+            && before.vacancies().any(|other| {
+                !is_in_slot(&other.ended)
+                    && (&other.ended.owner, &other.ended.worker) == (&held.owner, &held.worker)
+            });
+        let [actual, expected] = [held.limit, limit].map(|limit| limit.map(TimeLimit::ends));
+        let ends_earlier = actual.is_some_and(|end| now < end) && actual < expected;
+        assert!(held.limit == limit || may_end_earlier && ends_earlier, "the limit of {held:?}");
         assert_eq!(held.grant.clock, first_grant, "the age of {}", held.name());
-        self.starts.insert(held.name().clone(), Start { granted: now, failing_since });
+        self.starts.insert(held.name().clone(), start);
+    }
+
+    /// The limit of a restart of `old` with this time, if both have one.
+    fn continued(&self, old: &Allocation, time: Option<Millis>) -> Option<TimeLimit> {
+        let extension = self.starts[old.name()].extension.unwrap_or_default();
+        Some(TimeLimit { time: time?.max(extension), starts: old.limit?.starts })
     }
 
     fn failing_since(&self, held: &Allocation, end: Millis) -> Millis {
@@ -108,8 +157,15 @@ impl Servers {
     }
 }
 
+/// The time limit of a claim like that of `held`.
+fn allowed_time(state: &State, held: &Allocation, requested: Option<Millis>) -> Option<Millis> {
+    let quota = state.quota_for(&held.owner, held.grant.by.as_deref());
+    requested.into_iter().chain(quota.max_time.filter(|_| !held.gpus.is_empty())).min()
+}
+
 /// Checks that each vacancy would go back to a claim like its last one, unless a request of a
-/// higher priority has reserved on its worker. Ports are not kept, so the claim has none.
+/// higher priority has reserved on its worker, or a lowered quota leaves no time. Ports are not
+/// kept, so the claim has none.
 pub(super) fn check_restarts_succeed(state: &State) {
     for vacancy in state.vacancies() {
         let ended = &vacancy.ended;
@@ -119,7 +175,8 @@ pub(super) fn check_restarts_succeed(state: &State) {
         });
         let has_changed_team = state.owner_of(origin.caller.as_deref()) != ended.owner;
         let is_accepted = ended.claim.placement.accepts(state.worker(&ended.worker).unwrap());
-        if is_outranked || has_changed_team || !is_accepted {
+        let has_time = state.has_time_left(ended, allowed_time(state, ended, None));
+        if is_outranked || has_changed_team || !is_accepted || !has_time {
             continue;
         }
 

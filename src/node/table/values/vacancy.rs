@@ -11,10 +11,14 @@ use super::claim::Claim;
 use super::clock::{Restart, TimeLimit};
 use super::names::{InstanceName, Millis};
 use super::owner::Owner;
+use crate::limits::{FAILED_STARTS_TIMEOUT_MS, VACANCY_TTL_MS};
 
 /// A server that ends sooner after its grant has failed to start, even if it was confirmed. Some
 /// schedulers confirm as soon as the process exists.
 const STARTED_AFTER: Millis = Millis(60_000);
+
+/// The longest time that a vacancy can have left: like a time limit, it starts after two seconds.
+pub(crate) const VACANCY_SPAN: Millis = Millis(VACANCY_TTL_MS + 2000);
 
 /// A slot of one owner. Another owner who uses the same slot inherits nothing.
 pub(crate) type OwnedSlot = (Owner, InstanceName);
@@ -26,7 +30,8 @@ pub struct Vacancy {
     pub ended: Arc<Allocation>,
     /// The cluster clock at the end of the allocation.
     pub since: Millis,
-    /// The cluster clock at which the vacancy expires.
+    /// The cluster clock at which the vacancy expires. It moves with the clock while the slot
+    /// waits in the queue.
     pub until: Millis,
 }
 
@@ -44,6 +49,19 @@ impl Vacancy {
     pub(crate) fn names(&self) -> [String; 3] {
         let slot = self.slot();
         [self.ended.name().to_string(), slot.to_string(), self.ended.owner.qualify(slot)]
+    }
+
+    /// Whether the vacancy exists at this time only because its slot has waited in the queue.
+    pub(crate) fn is_prolonged(&self, now: Millis) -> bool {
+        now.since(self.since) >= VACANCY_SPAN
+    }
+
+    /// The expiry if the vacancy's time stands still while the clock moves from `from` to `now`.
+    pub(crate) fn until_after_pause(&self, from: Millis, now: Millis) -> Millis {
+        let paused = Millis(now.0 + self.until.since(from).0.max(1));
+        let given_up = Millis(self.ended.down_since(self.since).0 + FAILED_STARTS_TIMEOUT_MS);
+        let latest = self.ended.limit.map_or(given_up, |limit| limit.ends().min(given_up));
+        paused.min(latest).max(self.until)
     }
 
     /// Whether a claim with these GPUs of the same worker takes at most what the vacancy has.

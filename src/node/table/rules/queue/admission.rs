@@ -177,13 +177,14 @@ impl Change<'_> {
 
     /// Schedules a new head whose owner has a quota, even if it is not the first of its shape.
     /// `Dispatch` must mark it if it is over quota, because only then do the owner's later requests
-    /// leave a part of the quota for it. A head with a slot may have a vacancy, and so may fit
+    /// leave a part of the quota for it. A request with a slot may have a vacancy, and so may fit
     /// although the first of its shape does not.
     fn schedule_new_head(&mut self, request: &Request) {
         let is_special = self.state.is_limited(&request.owner) || request.slots().next().is_some();
         if is_special && self.state.queue.is_head(request) {
             self.state.queue.scans.schedule_head(request.order_key());
         }
+        self.state.schedule_restart(request);
     }
 
     /// Removes a request from the queue. Unless it is granted, its uids are fenced, so a late copy

@@ -86,9 +86,9 @@ impl Change<'_> {
             return false;
         }
 
-        if let Some(excess) = self.state.excess(&head.owner, &head.claims, head.order_key()) {
+        if let Some(excess) = self.state.excess_of(head) {
             let fit = |state: &State, budget: &mut _| {
-                QueueSearch::of(state, head).fit_on_own_gpus(budget)
+                QueueSearch::of(&state.without_vacancies_for(head), head).fit_on_own_gpus(budget)
             };
             let limit = (!excess.is_beyond_quota()).then_some(excess.limit);
             match self.with_budget(fit) {
@@ -161,7 +161,13 @@ impl Change<'_> {
     }
 
     pub(super) fn grant(&mut self, head: &Arc<Request>, places: Vec<Place>) {
-        self.grant_to(&self.grantee_of(head), head, places);
+        let to = Grantee {
+            order_key: self.state.queue.restart_order(head),
+            open_vacancies: self.state.open_vacancies(head, &places),
+            ..self.grantee_of(head)
+        };
+        self.grant_to(&to, head, places);
+        self.end_yielded_vacancies(&to.open_vacancies);
     }
 
     pub(super) fn grant_to(&mut self, to: &Grantee, request: &Arc<Request>, places: Vec<Place>) {
@@ -179,6 +185,7 @@ impl Change<'_> {
             confirm_within: request.confirm_within,
             waited: Millis(self.at.0.saturating_sub(request.requested_at.0)),
             fills_vacancies: false,
+            open_vacancies: Vec::new(),
         }
     }
 
@@ -243,7 +250,10 @@ impl Change<'_> {
                 {
                     self.displace(&held.clone(), OrderKey::default());
                 }
-                Event::Quota(_) | Event::FeatureLevel(_) => self.state.schedule_all(),
+                Event::Quota(_) | Event::FeatureLevel(_) => {
+                    self.state.schedule_all();
+                    self.schedule_waiting_restarts();
+                }
                 Event::Updated(held) | Event::Stopping(held) => self.schedule_around(&held.clone()),
                 _ => {}
             }

@@ -120,7 +120,9 @@ impl State {
         let head = self.queue.head_of_line(shape, &request.owner);
         let order_key =
             OrderKey { standing: head.unwrap_or(&request).standing, ..request.order_key() };
-        if let Some(excess) = self.excess(&request.owner, &request.claims, order_key) {
+        let excess =
+            self.without_vacancies_for(&request).excess(&request.owner, &request.claims, order_key);
+        if let Some(excess) = excess {
             return WaitReason::Quota(excess);
         }
         if let Some(head) = head.filter(|head| head.arrived != request.arrived) {

@@ -21,25 +21,31 @@
 //! - A waiting request does not fill its slot. Another claim that fits now is granted, such as the
 //!   rollback of a version that is too large.
 //! - A request gets the vacancy of its slot like a claim that arrives then (`rules/restarts.rs`),
-//!   even if it is not the head of its line.
+//!   even if it is not the head of its line. If it needs more, it competes for the rest in its
+//!   turn, and its own vacancies count as free in each of its searches.
 //! - A head neither preempts nor reserves while its *predecessor* ends: the allocation that will
 //!   leave that vacancy. Otherwise each step of a rollout would preempt a job for nothing.
 //!
 //! `tests/scripts/queue_slots` runs these cases.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::command::outcome::Event;
 use crate::command::refusal::Refusal;
+use crate::levels::ONE_SERVER_LEVEL;
 use crate::placement::decision::Grantee;
-use crate::placement::queue_search::QueueSearch;
+use crate::placement::queue_search::{OpenVacancies, QueueSearch};
 use crate::rules::change::Change;
 use crate::state::State;
+use crate::state::queue::scans::Scan;
 use crate::values::allocation::Allocation;
 use crate::values::claim::Claim;
 use crate::values::names::{InstanceName, Revision};
 use crate::values::place::Place;
+use crate::values::quota::Excess;
 use crate::values::request::{Departure, Request};
+use crate::values::vacancy::Vacancy;
 
 impl State {
     /// Finds an allocation that is about to end, and to leave a vacancy for the request.
@@ -49,6 +55,24 @@ impl State {
         }
         let outgoing = |slot: &InstanceName| self.outgoing(&(request.owner.clone(), slot.clone()));
         request.slots().filter_map(outgoing).find(|old| self.can_continue(request, old))
+    }
+
+    /// The reason why the quota does not allow the grant of a waiting request.
+    pub(super) fn excess_of(&self, request: &Request) -> Option<Excess> {
+        let order_key = self.queue.restart_order(request);
+        self.without_vacancies_for(request).excess(&request.owner, &request.claims, order_key)
+    }
+
+    /// The vacancies on the workers of these places that a waiting restart may use.
+    pub(super) fn open_vacancies(&self, request: &Request, places: &[Place]) -> Vec<Arc<Vacancy>> {
+        if self.vacancies_for(request).next().is_none() {
+            return Vec::new();
+        }
+
+        let workers: BTreeSet<_> = places.iter().map(|place| &place.worker).collect();
+        let all = workers.into_iter().flat_map(|worker| self.vacancies_on(worker));
+        let open = OpenVacancies::OwnAndLater(request);
+        all.filter(|vacancy| open.includes(self, vacancy)).cloned().collect()
     }
 }
 
@@ -104,12 +128,56 @@ impl Change<'_> {
             self.grant_to(&to, &request, places);
         } else if self.state.queue.is_head(&request) {
             self.state.queue.scans.schedule_head(request.order_key());
+        } else if self.state.vacancies_for(&request).next().is_some() {
+            self.serve_behind_head(&request);
         }
     }
 
-    /// Finds a place for a head that needs both its vacancy and further resources of that worker.
-    /// As at its arrival, a gang cannot do that.
-    pub(super) fn find_around_vacancy(&mut self, head: &Request) -> Option<Vec<Place>> {
+    /// Grants a restart that needs more than its vacancies, once the heads have had their turn. The
+    /// head of its own line cannot use these vacancies, so waiting for it would keep them idle.
+    fn serve_behind_head(&mut self, request: &Arc<Request>) {
+        let order_key = self.state.queue.restart_order(request);
+        let scans = &mut self.state.queue.scans;
+        if scans.lowest_cursor().is_some_and(|other| other < order_key) {
+            return scans.schedule(Scan::Restart(request.arrived), order_key);
+        }
+
+        if let Some(places) = self.find_around_vacancy(request) {
+            self.grant(request, places);
+        }
+    }
+
+    /// Finds places for a waiting restart that needs more than its vacancies. It prefers its own
+    /// worker, and takes the vacancies of later restarts only if it fits nowhere else.
+    pub(super) fn find_around_vacancy(&mut self, request: &Request) -> Option<Vec<Place>> {
+        if self.state.feature_level < ONE_SERVER_LEVEL {
+            return self.find_around_vacancy_at_level_10(request);
+        }
+        let own_worker = self.state.vacancies_for(request).next()?.ended.worker.clone();
+        if self.state.excess_of(request).is_some() {
+            return None;
+        }
+
+        self.state.refresh_free_index();
+        let mut fit = |open| {
+            self.with_budget(|state, budget| {
+                let order_key = state.queue.restart_order(request);
+                let search = QueueSearch { order_key, open, ..QueueSearch::of(state, request) };
+                let on_own_worker = search.fit_on(&own_worker, budget);
+                on_own_worker.or_else(|| search.fit(Some(&own_worker), budget))
+            })
+        };
+        if let Some(places) = fit(OpenVacancies::Own(request)) {
+            return Some(places);
+        }
+
+        // A gang that still gets the place of a draining member needs none of another slot.
+        let places = fit(OpenVacancies::OwnAndLater(request))?;
+        self.state.predecessor_of(request).is_none().then_some(places)
+    }
+
+    /// At level 10, only a single claim can use its vacancy, and only on that worker.
+    fn find_around_vacancy_at_level_10(&mut self, head: &Request) -> Option<Vec<Place>> {
         if head.claims.len() > 1 {
             return None;
         }

@@ -20,7 +20,7 @@ use crate::values::horizon::Horizon;
 use crate::values::names::{InstanceName, LeaseId, Revision, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::quota::Limit;
-use crate::values::request::{OrderKey, Request, Shape, Status};
+use crate::values::request::{OrderKey, Request, Shape, Standing, Status};
 
 /// The worker that a claim names. `None` stands for all claims with selectors.
 pub(crate) type NamedWorker = Option<WorkerName>;
@@ -121,6 +121,16 @@ impl Queue {
 
     pub(crate) fn is_head(&self, request: &Request) -> bool {
         self.heads.contains(&request.order_key())
+    }
+
+    /// The order key with which a restart competes. Unlike other requests, it can be granted while
+    /// it is not a head. It then comes after all heads of its priority.
+    pub(crate) fn restart_order(&self, request: &Request) -> OrderKey {
+        let order_key = request.order_key();
+        if self.is_head(request) {
+            return order_key;
+        }
+        OrderKey { standing: Standing::Holds(u64::MAX), ..order_key }
     }
 
     /// Adds a request to its line. If it becomes the head, the line must have no other one.

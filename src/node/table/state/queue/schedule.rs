@@ -7,7 +7,7 @@ use crate::state::worker::Worker;
 use crate::values::names::WorkerName;
 use crate::values::owner::Owner;
 use crate::values::quota::Limit;
-use crate::values::request::OrderKey;
+use crate::values::request::{OrderKey, Request};
 
 impl State {
     /// Whether [`Command::Dispatch`](crate::Command) has work to do.
@@ -107,6 +107,14 @@ impl State {
                 let scan = Scan::Restart(request.arrived);
                 self.queue.scans.schedule(scan, OrderKey::first_of(vacancy.ended.priority));
             }
+        }
+    }
+
+    /// Schedules a request if a vacancy is kept for it.
+    pub(crate) fn schedule_restart(&mut self, request: &Request) {
+        let priority = self.vacancies_for(request).map(|vacancy| vacancy.ended.priority).max();
+        if let Some(priority) = priority {
+            self.queue.scans.schedule(Scan::Restart(request.arrived), OrderKey::first_of(priority));
         }
     }
 
