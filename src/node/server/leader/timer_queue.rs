@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::ApplyObserver;
+use portwarden_table::limits::FAILED_STARTS_TIMEOUT_MS;
 use portwarden_table::{
     Actor, Allocation, Applied, Command, Event, InstanceName, Leader, Lease, LeaseId, Millis,
     Origin, Phase, Port, ReclaimReason, Revision, Source, State, Worker, WorkerName, WorkerPhase,
@@ -19,6 +20,9 @@ use crate::common::outcome::CallError;
 /// How long an allocation can linger or have a stop mark until waiting requests no longer count on
 /// its end. It begins after the grace of the stop.
 const OVERDUE_TIMEOUT: Millis = Millis(60_000);
+/// The same for the server of a slot while it drains. The cluster does not have its stop
+/// delay, so it waits as long as a slot keeps its place without a working server.
+const DRAIN_TIMEOUT: Millis = Millis(FAILED_STARTS_TIMEOUT_MS);
 /// How long a closed port stays kept for its last holder. A waiting client retries every second.
 /// With the 5 s between two reports of an agent, any other claim still gets the port within the
 /// default timeout of 10 s.
@@ -209,15 +213,19 @@ impl TimerQueue {
     }
 
     /// Starts the timer of an allocation when it begins to linger or gets a stop mark. Only a stop
-    /// with a grace restarts it.
+    /// with a grace restarts it, and the end of a drain shortens it.
     fn track_end(&mut self, allocation: &Allocation) {
         let name = allocation.name().clone();
         let token = allocation.token;
         let key = TimerKey::Overdue(name.clone());
         if !allocation.is_leaving() {
-            self.stop(&key);
-        } else if !self.deadlines.contains_key(&key) {
-            let within = Millis(grace(allocation).unwrap_or_default().0 + OVERDUE_TIMEOUT.0);
+            return self.stop(&key);
+        }
+
+        let Some(term) = &self.leader_term else { return };
+        let within = overdue_timeout(allocation);
+        let at = term.now() + Duration::from_millis(within.0);
+        if self.deadlines.get(&key).is_none_or(|running| at < running.at) {
             let mark = move |under| Command::MarkOverdue { name: name.clone(), token, under };
             self.start(key, within, mark);
         }
@@ -560,6 +568,18 @@ fn lift_quarantine(
     }
 }
 
+/// The time after which an allocation that is about to end becomes overdue.
+fn overdue_timeout(allocation: &Allocation) -> Millis {
+    // The lease shows that a holder is alive, and will end the server after its delay.
+    let drains = allocation.claim.slot.is_some() && allocation.lease().is_some();
+
+    match grace(allocation) {
+        Some(grace) => Millis(grace.0 + OVERDUE_TIMEOUT.0),
+        None if drains => DRAIN_TIMEOUT,
+        None => OVERDUE_TIMEOUT,
+    }
+}
+
 fn grace(allocation: &Allocation) -> Option<Millis> {
     allocation.stop.as_ref()?.grace
 }
@@ -836,6 +856,32 @@ mod tests {
         let (_, command) = timers.take_due().remove(0);
         change(&mut state, command).iter().for_each(|event| timers.on_event(event));
         assert_eq!((state.overdue().count(), keys(&timers)), (1, Vec::new()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn draining_server_is_overdue_only_a_fixed_time_after_its_holder_is_lost() {
+        let (mut state, name) = (State::default(), make::instance("web.a"));
+        let spec = make::with(make::spec(&[], &[80]), |s| s.identity = Some(make::booted("b1")));
+        let (lease, slot) = (LeaseId(1), Some(make::instance("web")));
+        let claim = make::claim("web.a", "w").gpus_alone(1);
+        change(&mut state, make::grant_lease(10_000));
+        change(&mut state, make::register("w", spec));
+        change(
+            &mut state,
+            make::allocate(&[Claim { slot, lease: Some(lease), bound: true, ..claim }]),
+        );
+        let (token, mut timers) = (state.allocation(&name).unwrap().token, leading());
+
+        let events = change(&mut state, make::stop("web.a", token, ""));
+        events.iter().for_each(|event| timers.on_event(event));
+        pass(&mut timers, 10 * OVERDUE_TIMEOUT.0).await;
+        assert!(!timers.is_due());
+
+        change(&mut state, make::revoke(lease)).iter().for_each(|event| timers.on_event(event));
+        pass(&mut timers, OVERDUE_TIMEOUT.0 - 1).await;
+        assert!(!timers.is_due());
+        pass(&mut timers, 1).await;
+        assert!(timers.is_due());
     }
 
     #[tokio::test(start_paused = true)]
