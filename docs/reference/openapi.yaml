@@ -4385,7 +4385,7 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
-          description: The GPUs of READY workers that have no holder, quarantine or foreign process. The queue may have reserved them.
+          description: The GPUs of READY workers that have no holder, kept place, quarantine or foreign process. The queue may have reserved them.
         waiting:
           format: uint64
           pattern: ^[0-9]+$

@@ -137,7 +137,10 @@ impl TableStats {
                     stats.quarantined_gpu.get_or_insert_with(|| {
                         (worker.name.clone(), gpu.index, reason.to_string())
                     });
-                } else if gpu.is_idle() && !worker.has_foreign_use(gpu) {
+                } else if gpu.is_idle()
+                    && !worker.has_foreign_use(gpu)
+                    && !state.has_vacancy_on(&worker.name, gpu.index)
+                {
                     stats.load.free_gpus += 1;
                 }
             }
@@ -345,6 +348,21 @@ mod tests {
 
         advertise(&mut state, "b", 40_010);
         assert_eq!(TableStats::of(&state).problems(), []);
+    }
+
+    #[test]
+    fn gpu_that_is_kept_for_a_restart_is_not_free() {
+        let mut state = State::default();
+        let slot = Some(make::instance("web"));
+        done(&mut state, make::register("w", make::spec(&[], &[80, 80])));
+        done(
+            &mut state,
+            make::allocate(&[Claim { slot, ..make::claim("web.a", "w").gpus_alone(1) }]),
+        );
+
+        let token = state.allocation(&make::instance("web.a")).unwrap().token;
+        done(&mut state, make::release("web.a", token));
+        assert_eq!(TableStats::of(&state).load.free_gpus, 1);
     }
 
     #[test]
