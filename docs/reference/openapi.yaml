@@ -2746,7 +2746,8 @@ components:
             contact before that, both fill the slot.
 
             The GPUs, CPUs and memory stay reserved for the owner and the slot, for 30 s after a crash or
-            the owner's own stop. Only a higher priority can take them. The next allocation continues the time limit.
+            the owner's own stop. That time stands still while a claim for the slot waits in the queue. The time limit of the next
+            allocation counts from the same moment as before.
 
             A claim with a slot can also wait in the queue. A slot has at most one waiting request, so a second
             one fails with NAME_TAKEN. A claim that fits now is still granted. The request leaves the queue as soon as the slot is
