@@ -29,7 +29,8 @@ kind: PodDisruptionBudget
 metadata:
   name: pw
 spec:
-  maxUnavailable: 1
+  # The quorum. Unlike `maxUnavailable: 1`, this also protects it after somebody has scaled down to two pods.
+  minAvailable: 2
   selector:
     matchLabels: {app: portwarden}
 ---
@@ -51,10 +52,10 @@ metadata:
   labels: {app: portwarden}
 spec:
   serviceName: pw
-  # `replicas` must equal the number of voters (--expect). A further pod would be a spare, which never becomes ready, and
-  # so would block every rollout and eviction.
+  # Do not change this number. --join, --expect, the certificates and the disruption budget are for exactly three nodes.
   replicas: 3
-  # The first start needs all three nodes at the same time.
+  # The first start needs all three nodes at the same time. With this policy, a rollout begins even if a pod is not ready,
+  # so follow "Restart the nodes" in the guide before you change the template.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: portwarden}

@@ -68,6 +68,11 @@ def with_value(block: str, variable: str, value: str) -> str:
     return block
 
 
+def until_pods_are_ready(count: int) -> str:
+    """Returns a command that waits until the disruption budget counts exactly so many nodes."""
+    return f"kubectl wait pdb/pw --for=jsonpath='{{.status.currentHealthy}}'={count} --timeout=5m"
+
+
 class Operator:
     """A shell with kubectl, in a directory with the manifests."""
 
@@ -81,6 +86,11 @@ class Operator:
         output = (HOME / "out").read_text()
         assert code == 0, f"{script}\n{output}"
         return output
+
+    def is_refused(self, block: str) -> bool:
+        """Pastes a block into a shell that continues after errors. Its waits end after 2 s."""
+        block = re.sub(r"--timeout=\w+", "--timeout=2s", block)
+        return "timed out waiting" in self.run(f"set +e; exec 2>&1\n{block}true")
 
     def connected(self, script: str) -> str:
         return self.run(f"{{\n{CONNECT}}} >/dev/null\n{script}")
@@ -170,6 +180,10 @@ def test_maintenance_and_disasters(operator: Operator) -> None:
     ledger = Ledger(operator)
     check_names_in_another_namespace(operator)
 
+    with ledger.no_write_fails("maintenance beside a broken pod"):
+        check_refusals_beside_broken_pod(operator)
+    with ledger.no_write_fails("maintenance with two pods"):
+        check_refusal_with_two_pods(operator)
     with ledger.no_write_fails("rolling restart"):
         operator.run(*GUIDE["Restart the nodes"])
     with ledger.no_write_fails("replacement of all volumes"):
@@ -209,6 +223,33 @@ def check_names_in_another_namespace(operator: Operator) -> None:
     hosts += [f"{pod}.pw.default.svc.cluster.local" for pod in PODS]
     python = "kubectl --namespace team exec replica-0 -- /usr/bin/python3"
     operator.run(f"{python} -c '{SCRAPE}' {' '.join(hosts)}")
+
+
+def check_refusals_beside_broken_pod(operator: Operator) -> None:
+    # This image has no portwarden, so the pod is in a crash loop.
+    operator.run(f"kubectl set image pod/pw-0 portwarden=pause:test; {until_pods_are_ready(2)}")
+    show_state = """
+        kubectl get statefulset/pw -o jsonpath='{.metadata.generation}'
+        kubectl get pods,pvc -o jsonpath='{..metadata.uid} {..metadata.deletionTimestamp}'
+    """
+    state = operator.run(show_state)
+
+    for title in ("Restart the nodes", "Upgrade", "Replace a volume"):
+        assert operator.is_refused(*GUIDE[title]), title
+        assert operator.run(show_state) == state, title
+
+    operator.run(f"kubectl delete pod pw-0; {until_pods_are_ready(3)}")
+
+
+def check_refusal_with_two_pods(operator: Operator) -> None:
+    operator.run(f"""
+        kubectl scale statefulset/pw --replicas=2
+        kubectl wait pod/pw-2 --for=delete --timeout=5m
+        {until_pods_are_ready(2)}
+    """)
+    assert operator.is_refused(*GUIDE["Restart the nodes"])
+
+    operator.run(f"kubectl scale statefulset/pw --replicas=3; {until_pods_are_ready(3)}")
 
 
 def replace_all_volumes(operator: Operator) -> None:
