@@ -97,8 +97,8 @@ spec:
             - --advertise=$(POD_NAME).pw.$(POD_NAMESPACE).svc:7601
             - --advertise-peer=$(POD_NAME).pw:7701
             - --ca=/etc/portwarden/ca/ca.crt
-            - --cert=/etc/portwarden/node/node.crt
-            - --key=/etc/portwarden/node/node.key
+            - --cert=/etc/portwarden/nodes/$(POD_NAME).crt
+            - --key=/etc/portwarden/nodes/$(POD_NAME).key
             - --log-format=json
           env:
             - name: POD_NAME
@@ -137,23 +137,13 @@ spec:
             - {name: data, mountPath: /var/lib/portwarden}
             - {name: backups, mountPath: /var/backups/portwarden}
             - {name: ca, mountPath: /etc/portwarden/ca, readOnly: true}
-            # Only the certificate and the key of this node. Kubernetes does not update files that are mounted in this
-            # way: after you have replaced certificates, run `kubectl rollout restart statefulset/pw`.
-            - {name: nodes, mountPath: /etc/portwarden/node, subPathExpr: $(POD_NAME), readOnly: true}
+            # Kubernetes updates only a Secret that is mounted as a whole. The node then reloads its certificate.
+            - {name: nodes, mountPath: /etc/portwarden/nodes, readOnly: true}
       volumes:
         - name: ca
           secret: {secretName: portwarden-ca}
         - name: nodes
-          secret:
-            secretName: portwarden-nodes
-            defaultMode: 0440
-            items:
-              - {key: pw-0.crt, path: pw-0/node.crt}
-              - {key: pw-0.key, path: pw-0/node.key}
-              - {key: pw-1.crt, path: pw-1/node.crt}
-              - {key: pw-1.key, path: pw-1/node.key}
-              - {key: pw-2.crt, path: pw-2/node.crt}
-              - {key: pw-2.key, path: pw-2/node.key}
+          secret: {secretName: portwarden-nodes, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -31,6 +31,9 @@ STATE = Path("/run/kubernetes")
 PODS = ["pw-0", "pw-1", "pw-2"]
 REPLICAS = ["replica-0", "replica-1"]
 TIMEOUT = 400
+YEAR_SECONDS = 365 * 86400
+# The nodes start within this time, and then keep their connections beyond the expiry.
+SHORT_VALIDITY_SECONDS = 120
 
 START_REPLICAS = f"""
 portwarden worker register ledger --address 10.0.0.7 --range service=10000-19999
@@ -206,6 +209,28 @@ def test_upgrade_from_the_baseline(operator: Operator) -> None:
     images = operator.run("kubectl get pods -o jsonpath='{..spec.containers[*].image}'").split()
     assert set(images) == {image_of((ROOT / "deploy/kubernetes/server.yaml").read_text())}
     check_names_in_another_namespace(operator)
+
+
+def test_renewal_of_expired_certificates(operator: Operator) -> None:
+    age = YEAR_SECONDS - SHORT_VALIDITY_SECONDS
+    a_year_ago = f'portwarden() {{ faketime -f -{age} {PROGRAMS}/portwarden "$@"; }}\n'
+    operator.run(CREATE_CA + a_year_ago + CERTIFY_NODES + START_NODES)
+    operator.connected("portwarden worker register early --address 10.0.0.8")
+    operator.connected("""
+        until portwarden status 2>&1 | grep 'of the node has expired'; do sleep 5; done
+    """)
+
+    # One node restarts, and the others keep their connections.
+    operator.run("kubectl delete pod pw-2")
+    show_pods = "kubectl get pod pw-0 pw-1 -o jsonpath='{..metadata.uid} {..restartCount}'"
+    pods = operator.run(show_pods)
+
+    operator.run(CERTIFY_NODES + until_pods_are_ready(3))
+    operator.run(CONNECT + START_AGENTS)
+    operator.wait_until_healthy()
+
+    assert operator.run(show_pods) == pods
+    assert {worker["name"] for worker in operator.call("worker list")} == {"early", "gpu1"}
 
 
 def install_baseline(operator: Operator) -> None:

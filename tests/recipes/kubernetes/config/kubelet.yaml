@@ -7,6 +7,8 @@ authorization: {mode: AlwaysAllow}
 clusterDNS: [10.244.0.1]
 clusterDomain: cluster.local
 resolvConf: ""
+# By default, a changed Secret reaches its pods only after a minute.
+syncFrequency: 10s
 # The kubelet does not own this machine, so it manages none of its resources.
 cgroupsPerQOS: false
 enforceNodeAllocatable: []
