@@ -194,6 +194,7 @@ def test_maintenance_and_disasters(operator: Operator) -> None:
 
     recover_from_one_survivor(operator, ledger)
     restore_a_backup(operator, ledger)
+    restore_a_copy(operator, ledger)
     start_agent_without_token(operator)
 
 
@@ -305,6 +306,7 @@ def recover_from_one_survivor(operator: Operator, ledger: Ledger) -> None:
 
 def restore_a_backup(operator: Operator, ledger: Ledger) -> None:
     list_backups, choose, restore = GUIDE["Restore a backup"]
+    _, copy_out, _ = GUIDE["Copy a backup"]
     cluster_id = operator.call("status")["cluster_id"]
 
     # The pods return with empty volumes, and bootstrap an empty cluster.
@@ -315,7 +317,30 @@ def restore_a_backup(operator: Operator, ledger: Ledger) -> None:
     *_, (file, revision) = re.findall(
         rf"(\S+{cluster_id}-(\d+).backup)", operator.run(list_backups)
     )
+    assert cluster_id in operator.run(with_value(copy_out, "backup", file))
+
     operator.run(with_value(choose, "backup", file) + restore)
+    resume(operator, ledger, int(revision))
+
+
+def restore_a_copy(operator: Operator, ledger: Ledger) -> None:
+    """Loses all volumes, so that only a backup on the operator's machine remains."""
+    save, _, copy_in = GUIDE["Copy a backup"]
+    _, choose, restore = GUIDE["Restore a backup"]
+    file = "/var/backups/portwarden/copy.backup"
+    [revision] = re.findall(r"at revision (\d+)", operator.connected(save))
+
+    operator.run(*GUIDE["Stop the nodes"])
+    operator.run("kubectl delete pvc --all")
+    # A real backup is larger than the buffers on the way.
+    operator.run("""
+        head -c 10M /dev/urandom >large
+        deploy/kubernetes/offline pw-0 copy-in large /var/backups/portwarden/large
+        deploy/kubernetes/offline pw-0 copy-out /var/backups/portwarden/large returned
+        cmp large returned
+    """)
+
+    operator.run(copy_in + with_value(choose, "backup", file) + restore)
     resume(operator, ledger, int(revision))
 
 
