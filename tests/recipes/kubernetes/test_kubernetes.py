@@ -23,7 +23,7 @@ from pages import ROOT, blocks, sections
 GUIDE = {title: blocks(text, "sh") for title, text in sections("docs/guides/kubernetes.md").items()}
 CREATE_CA, CERTIFY_NODES, START_NODES = GUIDE["Start the nodes"]
 [CONNECT] = GUIDE["Connect"]
-[START_AGENTS] = GUIDE["Start the agents"]
+EXEMPT_NAMESPACE, START_AGENTS = GUIDE["Start the agents"]
 
 HERE = Path(__file__).parent
 HOME = HOMES / "root"
@@ -178,8 +178,7 @@ def operator(machine: Machine) -> Iterator[Operator]:
 
 
 def test_maintenance_and_disasters(operator: Operator) -> None:
-    operator.run(CREATE_CA + CERTIFY_NODES + START_NODES + CONNECT + START_AGENTS)
-    operator.wait_until_healthy()
+    install_in_restricted_namespace(operator)
     ledger = Ledger(operator)
     check_names_in_another_namespace(operator)
 
@@ -232,6 +231,16 @@ def test_renewal_of_expired_certificates(operator: Operator) -> None:
 
     assert operator.run(show_pods) == pods
     assert {worker["name"] for worker in operator.call("worker list")} == {"early", "gpu1"}
+
+
+def install_in_restricted_namespace(operator: Operator) -> None:
+    operator.run("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
+    operator.run(CREATE_CA + CERTIFY_NODES + START_NODES + CONNECT + START_AGENTS)
+
+    describe = "kubectl describe daemonset/portwarden-agent"
+    wait_for(lambda: "violates PodSecurity" in operator.run(describe), "a rejection", TIMEOUT, 1)
+    operator.run(EXEMPT_NAMESPACE)
+    operator.wait_until_healthy()
 
 
 def install_baseline(operator: Operator) -> None:
