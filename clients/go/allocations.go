@@ -105,6 +105,9 @@ func (c *Client) Allocate(ctx context.Context, claims []Claim, options *GrantOpt
 // Stop asks an instance to end, and does not wait for that. It also removes a waiting request from
 // the queue. The call succeeds if the allocation has already ended.
 func (c *Client) Stop(ctx context.Context, request StopRequest) error {
+	if request.Token == 0 {
+		return invalid("the stop of %s needs the token of its allocation, or the ticket of its request", request.Name)
+	}
 	_, _, err := call[struct{}](ctx, c, "Allocator/Stop", fenced, request)
 	return err
 }

@@ -42,8 +42,8 @@ const (
 // The request and the response are values for [encoding/json]. The response can be nil. Its 64-bit
 // numbers are JSON strings, so their fields need the option `,string`.
 //
-// Call retries the request unchanged, unless it is a batch or has the field `force`. It chooses no
-// uids and withdraws nothing, so use [Client.Allocate] and [Client.Ensure] for claims.
+// Call retries the request unchanged, unless it is a batch or a stop, or has the field `force`. It
+// chooses no uids and withdraws nothing, so use [Client.Allocate] and [Client.Ensure] for claims.
 func (c *Client) Call(ctx context.Context, method string, request, response any) error {
 	body, err := json.Marshal(request)
 	if err != nil {
@@ -54,8 +54,13 @@ func (c *Client) Call(ctx context.Context, method string, request, response any)
 		return invalid("the request for %s must be a JSON object, such as struct{}{}", method)
 	}
 
+	// These requests can lack a fencing token, so a retry could reach the next holder of the name.
 	_, hasForce := fields["force"]
-	effect := effectOf(method, hasForce)
+	effect := effectOf(method)
+	if hasForce || method == "Allocator/Stop" {
+		effect = once
+	}
+
 	text, _, err := call[json.RawMessage](ctx, c, method, effect, fields)
 	if err != nil || response == nil {
 		return err
@@ -66,10 +71,10 @@ func (c *Client) Call(ctx context.Context, method string, request, response any)
 	return nil
 }
 
-func effectOf(method string, hasForce bool) effect {
+func effectOf(method string) effect {
 	_, verb, _ := strings.Cut(method, "/")
 	switch {
-	case hasForce || verb == "Batch":
+	case verb == "Batch":
 		return once
 	case strings.HasPrefix(verb, "List"), slices.Contains([]string{"Get", "Explain", "Await", "Sum", "Status"}, verb):
 		return read

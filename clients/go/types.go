@@ -287,6 +287,8 @@ type StopRequest struct {
 	Token uint64 `json:"token,string"`
 	// Reason is shown to the holder.
 	Reason string `json:"reason,omitempty"`
+	// ForGood states that the server will not restart, so its slot keeps no place for it.
+	ForGood bool `json:"forGood,omitempty"`
 }
 
 // ConfirmRequest is the argument of [Client.Confirm].
@@ -326,6 +328,8 @@ type ReleaseRequest struct {
 	MayRun bool `json:"mayRun,omitempty"`
 	// Now states that all processes of the instance have ended, so its GPUs are free at once.
 	Now bool `json:"now,omitempty"`
+	// ForGood is as in [StopRequest].
+	ForGood bool `json:"forGood,omitempty"`
 }
 
 // The remaining messages are internal.

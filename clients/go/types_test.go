@@ -135,7 +135,7 @@ func TestCallKnowsTheEffectOfEachMethod(t *testing.T) {
 	for _, row := range rows {
 		stated, method := row[1], row[2]
 		// It is safe to take a read for a write, but not the other way round.
-		effect := effectOf(method, false)
+		effect := effectOf(method)
 		if (effect == once) != (stated == "Once") || (effect == read && stated != "Read") {
 			t.Errorf("%s has the effect %s, and effectOf returns %d", method, stated, effect)
 		}

@@ -53,7 +53,8 @@ func reconcile(ctx context.Context, pw *portwarden.Client, slots []string) error
 	}
 
 	for _, server := range toStop(servers, slots) {
-		err = errors.Join(err, pw.Stop(ctx, portwarden.StopRequest{Name: server.Name, Token: server.Token}))
+		stop := portwarden.StopRequest{Name: server.Name, Token: server.Token, ForGood: !slices.Contains(slots, server.Slot)}
+		err = errors.Join(err, pw.Stop(ctx, stop))
 	}
 	for _, slot := range slots {
 		err = errors.Join(err, fill(ctx, pw, slot, servers, caller))
