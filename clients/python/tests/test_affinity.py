@@ -10,7 +10,7 @@ import pytest
 from nodes import READY_TIMEOUT, Cluster, running
 
 from portwarden_client import AsyncClient, Client, Unavailable
-from portwarden_client._affinity import is_closed_on_loopback
+from portwarden_client._members.affinity import is_closed_on_loopback
 
 
 def bootstrap_second_cluster(cluster: Cluster) -> None:

@@ -14,17 +14,17 @@ import pytest
 from fake import LOST_REQUEST, LOST_RESPONSE, Answer, Fake, problem, reason
 
 from portwarden_client import Allocation, AsyncClient, Claim, NoCapacity, OutcomeUnknown, Ports
-from portwarden_client._batch_errors import batch_problem
-from portwarden_client._calls import GET
-from portwarden_client._http import AsyncConnection
-from portwarden_client._status import classify
+from portwarden_client._transport.batch_errors import batch_problem
+from portwarden_client._transport.call import GET
+from portwarden_client._transport.http import AsyncConnection
+from portwarden_client._transport.status import classify
 
 BATCH = "Allocator/Batch"
 
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ["_calls.ATTEMPT_TIMEOUT", "_http.CONNECT_TIMEOUT"]:
+    for name in ["_transport.call.ATTEMPT_TIMEOUT", "_transport.http.CONNECT_TIMEOUT"]:
         monkeypatch.setattr(f"portwarden_client.{name}", 60)
 
 
@@ -73,7 +73,7 @@ def test_single_call_is_sent_before_other_tasks_run(node: Fake) -> None:
 
 
 def test_each_call_gets_its_own_result(node: Fake, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("portwarden_client._batch.CALLS_MAX", 4)
+    monkeypatch.setattr("portwarden_client._transport.batch.CALLS_MAX", 4)
     assert [one.name for one in allocate(node, "abcdefgh")] == list("abcdefgh")
     assert batch_sizes(node) == [3, 4]
 

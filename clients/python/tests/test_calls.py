@@ -32,7 +32,7 @@ from portwarden_client import (
     Unavailable,
     WorkerNotReady,
 )
-from portwarden_client._transport import BlockingTransport
+from portwarden_client._transport.runtime import BlockingTransport
 
 WEB = Claim("web", ports=[Ports("http")])
 
@@ -124,7 +124,7 @@ def test_other_endpoints_are_used_after_a_failure(node: Fake) -> None:
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Fails if a test waits until the end of an attempt, which takes a minute here."""
-    monkeypatch.setattr("portwarden_client._calls.ATTEMPT_TIMEOUT", 60)
+    monkeypatch.setattr("portwarden_client._transport.call.ATTEMPT_TIMEOUT", 60)
     began = time.monotonic()
     yield
     assert time.monotonic() - began < 30
@@ -184,7 +184,7 @@ def test_damaged_file_with_members_changes_nothing(node: Fake, tmp_path: Path) -
 
 
 def test_new_members_are_found(node: Fake, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("portwarden_client._endpoints.REFRESH_EVERY", 0)
+    monkeypatch.setattr("portwarden_client._members.endpoints.REFRESH_EVERY", 0)
     configured = Fake(node)
     with running(configured), Client(configured.url, timeout=2) as pw:
         pw.allocate(WEB)
@@ -239,7 +239,7 @@ def test_errors_say_what_to_do(
 ) -> None:
     # Without time for a retry, no attempt can be cut short by the deadline.
     for pause in ("PAUSE_MIN", "PAUSE_MAX"):
-        monkeypatch.setattr(f"portwarden_client._endpoints.{pause}", 60)
+        monkeypatch.setattr(f"portwarden_client._members.endpoints.{pause}", 60)
     node.answers["Allocator/Allocate"].extend([answer] * 99)
     with Client(node.url, timeout=2) as pw, pytest.raises(expected) as error:
         pw.allocate(Claim("web", worker="gpu1", uid="mine"))
@@ -372,7 +372,7 @@ def test_wait_for_a_closing_port_ends_with_the_timeout(
 
     # Each attempt advances the clock by 100 s, so the deadline cuts none of them short.
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 100 * attempts())
-    monkeypatch.setattr("portwarden_client._core.time", clock)
+    monkeypatch.setattr("portwarden_client._calls.grants.time", clock)
     node.answers["Allocator/Allocate"].extend([closing()] * 9)
     with Client(node.url, timeout=250) as pw, pytest.raises(NoCapacity) as refused:
         pw.allocate(Claim("web", [Ports(number=40007)]))

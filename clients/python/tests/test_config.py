@@ -10,7 +10,7 @@ import pytest
 from fake import Fake
 
 from portwarden_client import AsyncClient, Claim, Client, Ports, _config
-from portwarden_client._credentials import Sources
+from portwarden_client._transport.credentials import Sources
 
 WEB = Claim("web", ports=[Ports("http")])
 

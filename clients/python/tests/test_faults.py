@@ -12,7 +12,7 @@ import pytest
 from nodes import BINARY, READY_TIMEOUT
 
 from portwarden_client import AsyncClient, Claim, Client, OutcomeUnknown, Ports, Unavailable
-from portwarden_client._http import Server
+from portwarden_client._transport.http import Server
 from portwarden_client.testing import Cluster
 
 pytestmark = pytest.mark.skipif(not BINARY, reason="PORTWARDEN_BINARY is not set")

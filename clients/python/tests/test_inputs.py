@@ -12,8 +12,8 @@ import pytest
 from fake import Fake
 
 from portwarden_client import Claim, Client, Duration, Gpus, HistoryFilter, NotFound, Ports
-from portwarden_client._command import claim_flags
 from portwarden_client._durations import to_seconds
+from portwarden_client._holding.command import claim_flags
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from fake import Fake
 
-from portwarden_client import _pool, _transport
-from portwarden_client._http import Broken, NotSent, Reply, Server
-from portwarden_client._transport import AsyncTransport, BlockingTransport, run
+from portwarden_client._transport import pool, runtime
+from portwarden_client._transport.http import Broken, NotSent, Reply, Server
+from portwarden_client._transport.runtime import AsyncTransport, BlockingTransport, run
 
 
 class Poster:
@@ -43,7 +43,7 @@ class Poster:
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("portwarden_client._http.CONNECT_TIMEOUT", 60)
+    monkeypatch.setattr("portwarden_client._transport.http.CONNECT_TIMEOUT", 60)
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def accepted(node: Fake, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 def test_request_over_the_limit_is_not_sent(
     node: Fake, is_blocking: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_transport, "REQUESTS_MAX", 1)
+    monkeypatch.setattr(runtime, "REQUESTS_MAX", 1)
     poster = Poster(node, is_blocking)
     node.stalled_method = "List"
 
@@ -86,7 +86,7 @@ def test_request_over_the_limit_is_not_sent(
 def test_idle_connection_expires(
     node: Fake, accepted: list[Any], is_blocking: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_pool, "IDLE_TIMEOUT", 0)
+    monkeypatch.setattr(pool, "IDLE_TIMEOUT", 0)
     poster = Poster(node, is_blocking)
 
     async def test() -> None:
@@ -173,7 +173,7 @@ def test_only_a_complete_response_counts(
 def test_many_callers_reuse_their_connections(
     node: Fake, accepted: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_pool, "IDLE_TIMEOUT", 600)
+    monkeypatch.setattr(pool, "IDLE_TIMEOUT", 600)
     poster = Poster(node, is_blocking=False)
 
     # The node responds only when all requests of a round have arrived.

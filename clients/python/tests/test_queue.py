@@ -18,10 +18,9 @@ from portwarden_client import (
     RequestEnded,
     StaleToken,
     Unavailable,
-    _core,
-    _leases,
-    _queue,
 )
+from portwarden_client._calls import leases, queue
+from portwarden_client._holding import hold, keeper
 
 JOB = Claim("job", ports=[Ports()])
 QUEUED: Answer = (200, {"waiting": {"names": ["job"]}})
@@ -35,7 +34,7 @@ def sent(node: Fake, method: str) -> list[str]:
 def test_request_keeps_its_uid_while_the_cluster_is_unavailable(
     node: Fake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_queue, "POLL_INTERVAL", 0)
+    monkeypatch.setattr(queue, "POLL_INTERVAL", 0)
     # The client pauses after each error, so these last longer than its timeout.
     failures = [reason("unavailable", "NOT_READY")] * 8
     node.answers["Allocator/Allocate"].extend([LOST_RESPONSE, *failures, QUEUED])
@@ -99,7 +98,7 @@ def suspend_after(node: Fake, monkeypatch: pytest.MonkeyPatch, method: str) -> l
     Its lease and its grant end meanwhile. The returned list receives the uid of that grant.
     """
     lost: list[str] = []
-    handle, clock = node.handle, _leases.clock
+    handle, clock = node.handle, keeper.clock
 
     def handle_and_suspend(called: str, request: Json) -> Answer:
         answer = handle(called, request)
@@ -109,7 +108,7 @@ def suspend_after(node: Fake, monkeypatch: pytest.MonkeyPatch, method: str) -> l
         return answer
 
     monkeypatch.setattr(node, "handle", handle_and_suspend)
-    for module in (_core, _leases, _queue):
+    for module in (hold, keeper, leases, queue):
         monkeypatch.setattr(module, "clock", lambda: clock() + 40 * len(lost))
     return lost
 

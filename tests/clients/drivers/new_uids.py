@@ -6,7 +6,7 @@ import uuid
 from typing import Any
 
 import python
-from portwarden_client._calls import ALLOCATE, ENSURE, Caller
+from portwarden_client._transport.call import ALLOCATE, ENSURE, Caller
 
 attempt = Caller.attempt
 

@@ -8,12 +8,12 @@ needs only `ensure` with a handover, `allocations` and `stop`: see docs/guides/s
 """
 
 from ._client import AsyncClient, Client, Held
-from ._core import AsyncHeld
 from ._discovery import discover
 from ._durations import Duration
-from ._follow import AsyncFollow, Follow
-from ._leases import Lease
-from ._watch import AsyncWatch, Watch
+from ._holding.hold import AsyncHeld
+from ._holding.keeper import Lease
+from ._watching.follow import AsyncFollow, Follow
+from ._watching.watch import AsyncWatch, Watch
 from .errors import (
     HistoryLost,
     InvalidRequest,

@@ -15,13 +15,15 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
 from typing import Any, Generic, TypeVar, overload
 
-from ._core import LEASE_TTL, AsyncHeld, Core
-from ._credentials import File, Sources
+from ._calls.leases import LEASE_TTL
+from ._core import Core
 from ._durations import Duration
-from ._follow import Follow
-from ._leases import Lease
-from ._transport import AsyncTransport, BlockingTransport, run
-from ._watch import Watch
+from ._holding.hold import AsyncHeld
+from ._holding.keeper import Lease
+from ._transport.credentials import File, Sources
+from ._transport.runtime import AsyncTransport, BlockingTransport, run
+from ._watching.follow import Follow
+from ._watching.watch import Watch
 from .types import (
     Allocation,
     Claim,

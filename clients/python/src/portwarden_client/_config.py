@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ._credentials import File, Sources
-from ._endpoints import UNIX
+from ._members.endpoints import UNIX
+from ._transport.credentials import File, Sources
 
 if sys.version_info >= (3, 11):
     import tomllib

@@ -16,9 +16,9 @@ from collections.abc import Sequence
 
 import httptools
 
-from . import _calls
-from ._batch import COMMANDS
-from ._http import CONNECT_TIMEOUT, READ_MAX_BYTES, Server
+from ._transport import call as _calls
+from ._transport.batch import COMMANDS
+from ._transport.http import CONNECT_TIMEOUT, READ_MAX_BYTES, Server
 
 POLL_INTERVAL = 0.05
 """Maximum time until an idle thread reacts to `heal`, or to the end of the link."""

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import pytest
 
 from ._client import Client
-from ._command import find_binary
+from ._holding.command import find_binary
 from ._link import Link
 
 __all__ = ["READY_TIMEOUT", "Cluster", "Link", "portwarden_cluster"]

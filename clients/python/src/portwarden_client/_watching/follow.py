@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from types import MappingProxyType
 
-from . import errors
-from ._transport import run
-from ._watch import AsyncWatch
-from .types import Allocation, Listing
+from .. import errors
+from .._transport.runtime import run
+from ..types import Allocation, Listing
+from .watch import AsyncWatch
 
 
 class AsyncFollow:

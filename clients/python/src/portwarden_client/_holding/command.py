@@ -14,9 +14,9 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from ._credentials import Sources
-from ._transport import Transport
-from .types import Claim, Gpus, Ports, memory_bytes
+from .._transport.credentials import Sources
+from .._transport.runtime import Transport
+from ..types import Claim, Gpus, Ports, memory_bytes
 
 POLL_INTERVAL = 0.05
 PR_SET_PDEATHSIG = 1

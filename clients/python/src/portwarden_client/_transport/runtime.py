@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Literal, Optional, Protocol, TypeVar, cast
 
-from ._http import AsyncConnection, BlockingConnection, Connection, NotSent, Reply, Server, timeout
-from ._pool import Body, Pool
+from .http import AsyncConnection, BlockingConnection, Connection, NotSent, Reply, Server, timeout
+from .pool import Body, Pool
 
 T = TypeVar("T")
 E_co = TypeVar("E_co", covariant=True)

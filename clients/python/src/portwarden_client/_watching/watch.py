@@ -15,13 +15,13 @@ from collections.abc import Iterator
 from typing import Any
 from urllib.parse import urlencode
 
-from . import errors
-from ._calls import PATH_PREFIX, Caller
-from ._endpoints import Rotation
-from ._http import Broken, Connection, NotSent
-from ._status import NotDone, Uncertain, classify
-from ._transport import run
-from .types import Event, decode
+from .. import errors
+from .._members.endpoints import Rotation
+from .._transport.call import PATH_PREFIX, Caller
+from .._transport.http import Broken, Connection, NotSent
+from .._transport.runtime import run
+from .._transport.status import NotDone, Uncertain, classify
+from ..types import Event, decode
 
 SILENCE_MAX = 15.0
 """The watch leaves a node that has sent nothing for this time. Nodes send something every 5 s."""

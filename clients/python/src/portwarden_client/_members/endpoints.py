@@ -13,9 +13,9 @@ import time
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
-from ._affinity import Affinity
-from ._replaced import ReplacedClusters
-from ._saved_members import Members, SavedMembers
+from .affinity import Affinity
+from .replaced import ReplacedClusters
+from .saved_members import Members, SavedMembers
 
 UNIX = "unix:"
 """An endpoint that begins with this is the path of the socket of `portwarden up`."""

@@ -15,9 +15,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from . import errors
-from ._calls import CANCEL, LEASE_REVOKE, RELEASE, Caller, Method
-from .types import Allocation, Claim
+from .. import errors
+from .._transport.call import CANCEL, LEASE_REVOKE, RELEASE, Caller, Method
+from ..types import Allocation, Claim
 
 log = logging.getLogger("portwarden_client")
 

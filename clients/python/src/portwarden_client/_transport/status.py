@@ -10,8 +10,8 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from . import errors
-from ._http import Reply
+from .. import errors
+from .http import Reply
 
 DOMAIN = "portwarden"
 """The domain of the reasons that portwarden itself sends, and not a proxy."""

@@ -23,10 +23,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from . import errors
-from ._batch_errors import batch_problem
-from ._pool import Body
-from ._status import NotDone, Uncertain, classify
+from .. import errors
+from .batch_errors import batch_problem
+from .pool import Body
+from .status import NotDone, Uncertain, classify
 
 Message = dict[str, Any]
 Send = Callable[[str, Body, float], Awaitable[Message]]

@@ -16,17 +16,11 @@ import time
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
-from . import errors
-from ._affinity import OTHER_CLUSTER, Finding, Found, choose, is_closed_on_loopback
-from ._batch import Batcher, Message, RequestId
-from ._credentials import Credentials
-from ._endpoints import Endpoints, Rotation
-from ._http import Broken, NotSent, Reply, Server
-from ._pool import Body
-from ._saved_members import Members
-from ._status import NotDone, OtherCluster, Replaced, Uncertain, read_reply
-from ._transport import AsyncTransport, Transport, Work
-from .types import (
+from .. import errors
+from .._members.affinity import OTHER_CLUSTER, Finding, Found, choose, is_closed_on_loopback
+from .._members.endpoints import Endpoints, Rotation
+from .._members.saved_members import Members
+from ..types import (
     Allocation,
     Explanation,
     HistoryGap,
@@ -40,6 +34,12 @@ from .types import (
     WorkerUsage,
     decode,
 )
+from .batch import Batcher, Message, RequestId
+from .credentials import Credentials
+from .http import Broken, NotSent, Reply, Server
+from .pool import Body
+from .runtime import AsyncTransport, Transport, Work
+from .status import NotDone, OtherCluster, Replaced, Uncertain, read_reply
 
 T = TypeVar("T")
 E = TypeVar("E")

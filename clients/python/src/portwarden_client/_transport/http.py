@@ -19,8 +19,8 @@ from urllib.parse import urlsplit
 
 import httptools
 
-from ._endpoints import is_address
-from ._replaced import HEADER as REPLACED_HEADER
+from .._members.endpoints import is_address
+from .._members.replaced import HEADER as REPLACED_HEADER
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout as timeout

@@ -12,7 +12,7 @@ import os
 import re
 from pathlib import Path
 
-from ._saved_members import written_at
+from .saved_members import written_at
 
 log = logging.getLogger("portwarden_client")
 

@@ -18,11 +18,11 @@ import time
 from collections.abc import Callable
 from typing import Generic, TypeVar, Union
 
-from ._calls import ATTEMPT_TIMEOUT, LEASE_KEEP_ALIVE, Caller
-from ._endpoints import Rotation
-from ._status import NotDone, Uncertain
-from ._transport import WAIT_MAX, Transport
-from .errors import Refused, Unavailable
+from .._members.endpoints import Rotation
+from .._transport.call import ATTEMPT_TIMEOUT, LEASE_KEEP_ALIVE, Caller
+from .._transport.runtime import WAIT_MAX, Transport
+from .._transport.status import NotDone, Uncertain
+from ..errors import Refused, Unavailable
 
 E = TypeVar("E", bound=Union[threading.Event, asyncio.Event])
 

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from typing import Union
 from urllib.parse import urlsplit
 
-from ._replaced import ReplacedClusters
-from ._saved_members import Members, SavedMembers
+from .replaced import ReplacedClusters
+from .saved_members import Members, SavedMembers
 
 HEADER = "portwarden-cluster"
 OTHER_CLUSTER = "the node belongs to another cluster"

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from ._http import Connection, Reply, Server
+from .http import Connection, Reply, Server
 
 IDLE_TIMEOUT = 5.0
 """The next request closes the connections that have been idle for this time."""

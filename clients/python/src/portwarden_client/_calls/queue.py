@@ -13,12 +13,12 @@ import time
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
-from . import _calls as calls
-from . import errors
-from ._calls import Caller, Method
-from ._leases import clock
-from ._withdrawals import Withdrawals, claim_ids
-from .types import Allocation, Claim, WaitingRequest
+from .. import errors
+from .._holding.keeper import clock
+from .._transport import call as calls
+from .._transport.call import Caller, Method
+from ..types import Allocation, Claim, WaitingRequest
+from .withdrawals import Withdrawals, claim_ids
 
 T = TypeVar("T")
 

@@ -1,0 +1,1 @@
+"""Streams the changes of the table, and maintains a copy from them."""
