@@ -612,8 +612,9 @@ fn has_victims(request: &Request) -> bool {
 }
 
 fn is_equal(a: &Request, b: &Request) -> bool {
-    let asks =
-        |c: &Arc<Claim>| (c.placement.clone(), c.ports.clone(), c.gpus.clone(), c.memory_bytes);
+    let asks = |c: &Arc<Claim>| {
+        (c.placement.clone(), c.ports.clone(), c.gpus.clone(), c.cpus, c.memory_bytes)
+    };
     (a.priority, a.preemptible, a.time) == (b.priority, b.preemptible, b.time)
         && a.claims.iter().map(asks).eq(b.claims.iter().map(asks))
 }
