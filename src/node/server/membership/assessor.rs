@@ -66,6 +66,8 @@ struct DiskReport {
 
 #[derive(Clone, Copy)]
 struct TestEntry {
+    /// The member that the change concerns. Only a retry of that change can use the entry again.
+    subject: NodeId,
     term: u64,
     index: u64,
     written_at: Instant,
@@ -143,16 +145,18 @@ impl Assessor {
     }
 
     /// Waits until `rule` allows a change of the membership in `base`, first by the facts at hand,
-    /// and then after a test entry. Otherwise returns the last refusal of `rule`.
+    /// and then after a test entry. Otherwise returns the last refusal of `rule`. The change
+    /// concerns the member `subject`.
     pub(super) async fn verify<T>(
         &self,
         base: &MembershipView,
+        subject: NodeId,
         deadline: Deadline,
         mut rule: impl FnMut(&Roster) -> Result<T, NotChanged>,
     ) -> Result<T, NotChanged> {
         self.wait_until_allowed(base, None, deadline, &mut rule).await?;
 
-        let test = self.start_test();
+        let test = self.start_test(subject);
         let decision = self.wait_until_allowed(base, Some(test), deadline, &mut rule).await;
         if decision.as_ref().is_err_and(NotChanged::is_transient) {
             *guard(&self.unfinished_test) = Some((test, Instant::now()));
@@ -165,17 +169,18 @@ impl Assessor {
     pub(super) async fn verify_transfer<T>(
         &self,
         base: &MembershipView,
+        subject: NodeId,
         deadline: Deadline,
         mut rule: impl FnMut(&Roster) -> Result<T, NotChanged>,
     ) -> Result<T, NotChanged> {
-        let decision = self.verify(base, deadline, &mut rule).await?;
+        let decision = self.verify(base, subject, deadline, &mut rule).await?;
         let leader = self.replica.id();
         if !self.verdict(leader).is_stalled() {
             return Ok(decision);
         }
 
         // The members have caught up by now, so a second test entry measures only their disks.
-        let measured = timeout(VOTE_SYNC_TIMEOUT, self.verify(base, deadline, rule)).await;
+        let measured = timeout(VOTE_SYNC_TIMEOUT, self.verify(base, subject, deadline, rule)).await;
         measured.unwrap_or(Err(NotChanged::VotesTooSlow { leader, limit: VOTE_SYNC_TIMEOUT }))
     }
 
@@ -210,11 +215,12 @@ impl Assessor {
     }
 
     /// Writes a test entry, or continues with that of the previous attempt.
-    fn start_test(&self) -> TestEntry {
+    fn start_test(&self, subject: NodeId) -> TestEntry {
         let metrics = self.replica.metrics();
         let term = metrics.current_term;
         if let Some((test, ended_at)) = guard(&self.unfinished_test).take()
             && ended_at.elapsed() < RETRY_TIMEOUT
+            && test.subject == subject
             && test.term == term
             && test.written_at.elapsed() < TEST_ENTRY_TTL
         {
@@ -226,7 +232,7 @@ impl Assessor {
         let index = metrics.last_log_index.map_or(0, |last| last + 1);
         let raft = self.replica.raft.clone();
         tokio::spawn(timeout(TEST_ENTRY_TTL, async move { drop(raft.write_blank().await) }));
-        TestEntry { term, index, written_at: Instant::now() }
+        TestEntry { subject, term, index, written_at: Instant::now() }
     }
 
     fn assess(&self, view: &MembershipView, test: Option<TestEntry>) -> Roster {

@@ -102,7 +102,7 @@ impl Membership {
 
         self.assessor.probe_all(view, view.voters().into_iter().chain([id])).await;
         let rule = |roster: &Roster| roster.check_promotion(id);
-        let voters = self.assessor.verify(view, deadline, rule).await?;
+        let voters = self.assessor.verify(view, id, deadline, rule).await?;
         info!(id, "promoting a member");
         self.editor.commit(view, ChangeMembers::ReplaceAllVoters(voters), deadline).await
     }
@@ -142,13 +142,13 @@ impl Membership {
                 }
                 roster.successor()
             };
-            let successor = self.assessor.verify_transfer(view, deadline, rule).await?;
+            let successor = self.assessor.verify_transfer(view, id, deadline, rule).await?;
             hand_over_to(&self.replica, successor).await;
             return Err(CallError::NotLeader { leader: Some(successor) }.into());
         }
         if is_voter && !force {
             let rule = |roster: &Roster| roster.check_removal(id, urgency);
-            self.assessor.verify(view, deadline, rule).await?;
+            self.assessor.verify(view, id, deadline, rule).await?;
         } else if !force {
             self.assessor.roster(view).check_learner_change()?;
         }
@@ -177,7 +177,9 @@ impl Membership {
         if !view.voters().contains(&id) {
             return Err(NotChanged::Learner(id));
         }
-        self.assessor.verify_transfer(view, deadline, |roster| roster.check_transfer(id)).await?;
+        self.assessor
+            .verify_transfer(view, id, deadline, |roster| roster.check_transfer(id))
+            .await?;
 
         info!(to = id, "transferring leadership at an operator's request");
         let started = Instant::now();

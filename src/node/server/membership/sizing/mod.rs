@@ -100,7 +100,7 @@ async fn take(
                 roster.check_quorum(&roster.voters())?;
                 roster.successor()
             };
-            let successor = assessor.verify_transfer(view, deadline, rule).await?;
+            let successor = assessor.verify_transfer(view, replica.id(), deadline, rule).await?;
             info!(successor, "the disk of this leader hangs; transferring leadership");
             transfer::hand_over_to(replica, successor).await;
         }
@@ -128,7 +128,8 @@ async fn take(
                     _ => Err(NotChanged::UnderWay),
                 }
             };
-            let added = &assessor.verify(view, deadline, rule).await?;
+            let subject = *added.first().expect("a change adds a voter");
+            let added = &assessor.verify(view, subject, deadline, rule).await?;
 
             let voters = &(&view.voters() - replaced) | added;
             editor.commit(view, ChangeMembers::ReplaceAllVoters(voters), deadline).await?;
