@@ -48,7 +48,7 @@ impl Grantee {
     pub fn can_continue(&self, state: &State, claims: &[Arc<Claim>], old: &Allocation) -> bool {
         let has_gpus = claims.iter().any(|claim| claim.gpus.is_some());
         let time = state.allowed_time(&self.owner, self.by.as_deref(), self.options.time, has_gpus);
-        state.has_time_left(old, time)
+        state.has_time_left(old, time.map(|time| state.total_time(&claims[0], old, time)))
     }
 
     pub fn search<'a>(&'a self, state: &'a State, claims: &'a [Arc<Claim>]) -> QueueSearch<'a> {

@@ -149,7 +149,7 @@ impl Change<'_> {
             return;
         };
 
-        let time = new.limit.map(|limit| limit.time);
+        let time = new.limit.map(|limit| self.state.total_time(&new.claim, &old, limit.time));
         if !self.state.has_time_left(&old, time) {
             if vacancy.is_some() {
                 self.record_end(&old);

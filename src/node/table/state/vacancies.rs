@@ -14,6 +14,7 @@ use super::worker::{Worker, WorkerPhase};
 use crate::levels::ONE_SERVER_LEVEL;
 use crate::limits::FAILED_STARTS_TIMEOUT_MS;
 use crate::values::allocation::{Allocation, HeldGpu};
+use crate::values::claim::Claim;
 use crate::values::names::{InstanceName, Millis, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::request::Request;
@@ -96,6 +97,16 @@ impl State {
     ) -> Option<Millis> {
         let most = if has_gpus { self.quota_for(owner, by).max_time } else { None };
         requested.into_iter().chain(most).min()
+    }
+
+    /// Converts the time of a claim into one that counts from the start of `old`'s limit.
+    ///
+    /// Only an adoption needs that, because it requests the time that its program has left. If 9 h
+    /// of 24 h have passed, it requests 15 h, which become 24 h again. It cannot extend the limit.
+    pub(crate) fn total_time(&self, claim: &Claim, old: &Allocation, time: Millis) -> Millis {
+        let Some(limit) = old.limit.filter(|_| claim.adopt.is_some()) else { return time };
+        let used = self.clock.now.since(limit.starts);
+        Millis(used.0 + time.0).min(limit.time.max(time))
     }
 
     /// Whether a claim with this time limit is a restart of `old`. It is a new arrival if the slot

@@ -233,6 +233,8 @@ enum Line {
         run: Option<u32>,
         #[arg(key)]
         ready: Option<bool>,
+        #[arg(key)]
+        time: Option<String>,
     },
     /// With `force`, an operator releases the allocation for this reason. `may_run` and `now` are
     /// those of the API.
@@ -526,17 +528,18 @@ impl goldenscript::Runner for Runner {
             Line::TakeOver { name, token, lease, force } => {
                 take_over(name, token_of(name, *token), LeaseId(*lease), *force)
             }
-            Line::Adopt { name, worker, boot, port, gpu, preemptible, slot, run, ready } => {
+            Line::Adopt { name, worker, boot, port, gpu, preemptible, slot, run, ready, time } => {
                 let whole = |index| GpuChoice::indexes([index], GpuShare::Exclusive);
                 let mut asked = port.iter().copied().fold(claim(name, worker), Ask::specific);
                 asked.slot = slot.as_deref().map(instance);
                 asked.holder = run.map(|pid| Holder::Run(runner(pid))).unwrap_or_default();
                 asked.extensions.is_ready = *ready;
                 let claims = [gpu.map(whole).into_iter().fold(asked, Ask::gpus).adopts(boot)];
-                if *preemptible {
+                let (preemptible, time) = (*preemptible, time.as_ref().map(duration));
+                if preemptible || time.is_some() {
                     submit(
                         &claims,
-                        RequestOptions { preemptible: true, ..RequestOptions::default() },
+                        RequestOptions { preemptible, time, ..RequestOptions::default() },
                     )
                 } else {
                     // The uid is older than every restore.
