@@ -59,7 +59,7 @@ const NAME_STEM_BYTES: usize = 32;
   portwarden run web --ports 1 -- python3 -m http.server {port}
   portwarden run llm --ports 1 --ready /health -- llama-server --port {port}
   portwarden run api --port http=any --port metrics=any \\
-    -- ./api --listen {address}:{port:http}
+    -- ./api --listen 0.0.0.0:{port:http}
   portwarden run web --ports 1 \\
     -- docker run --rm --cidfile {cidfile} -p {port}:80 nginx
 
