@@ -410,6 +410,8 @@ paths:
           when the agent has seen its instance end, or with a release that has the statement.
         - So does each grant of a `run`, a job or a handover that is not `uncollected`, even if it has only ports.
 
+        If no allocation has the name, `force` ends the place that is kept for the restart of that allocation or slot.
+
         Role: `scheduler`.
       operationId: Allocator_Release
       parameters:
@@ -442,6 +444,9 @@ paths:
 
         The cluster remembers the stop of a submitted job, and refuses its further claims with JOB_STOPPED. If the grant of such
         a job or of a handover is `uncollected`, it ends at once.
+
+        If the allocation has ended, a stop for good or by another owner ends the place that its slot has kept. A caller who may
+        force a release can omit the token for that, and can name the slot.
 
         Idempotent by name and token: the first mark stays. The call also succeeds if the allocation does not exist.
 
@@ -4739,6 +4744,9 @@ components:
       - DISK_HANGS
       - DISK_LOW
       - ALLOCATIONS_REFUSED
+      - LARGE_MESSAGES_LOST
+      - MEMBER_LACKS_CPU
+      - MEMBER_TABLE_DIFFERS
       - WORKER_LOST
       - WORKER_UNVERIFIED
       - AGENT_CANNOT_OBSERVE
@@ -4750,6 +4758,7 @@ components:
       - GPU_IDLE
       - GPU_FOREIGN_PROCESS
       - GPU_FINDING
+      - RANGES_OVERLAP
       - ALLOCATION_LINGERS
       - ALLOCATION_OVERDUE
       - ALLOCATION_END_UNPROVEN
@@ -4773,7 +4782,7 @@ components:
         - `MEMBER_UNREACHABLE`: No other member can reach the member. The subject also has the worker of its machine, if that is LOST.
         - `MEMBER_CUT_OFF`: The node that responds reaches no majority or no leader, although the cluster has a leader.
         - `MEMBER_NOT_REPLICATING`: The member runs, but does not accept the leader's heartbeats or log entries.
-        - `MEMBER_LAGS`: The member is many log entries behind.
+        - `MEMBER_LAGS`: The member is many log entries behind, or has been behind for 10 s without progress.
         - `MEMBER_RECOVERING`: The member has restarted, and has not yet applied all that it had before.
         - `MEMBER_DATA_OUTDATED`: The member may have started on an old copy of its data directory, and does not vote.
         - `LINK_BLOCKED`: The member cannot call another one, although both run.
@@ -4782,6 +4791,9 @@ components:
         - `DISK_HANGS`: A write to the member's log has waited for 5 s or more.
         - `DISK_LOW`: The member's disk is nearly full.
         - `ALLOCATIONS_REFUSED`: The cluster refuses new allocations, because disks are nearly full.
+        - `LARGE_MESSAGES_LOST`: Small messages arrive between some members, and large ones do not. The usual cause is a wrong MTU.
+        - `MEMBER_LACKS_CPU`: The member has waited for a processor for a third of the last 10 s.
+        - `MEMBER_TABLE_DIFFERS`: The member is down, and its table differed from those of the others. A node exits in that case.
         - `WORKER_LOST`: The agent of the worker does not report.
         - `WORKER_UNVERIFIED`: Nobody has checked the worker since a restore.
         - `AGENT_CANNOT_OBSERVE`: The agent reports, but cannot observe its host or a part of it.
@@ -4793,6 +4805,7 @@ components:
         - `GPU_IDLE`: The allocation leaves a GPU idle for which a request waits.
         - `GPU_FOREIGN_PROCESS`: A process without a grant uses a GPU that an allocation holds.
         - `GPU_FINDING`: The agent reports a GPU that the worker's spec lacks, or a process that keeps an ended allocation on its GPU.
+        - `RANGES_OVERLAP`: The worker manages ports that another one manages at the same address. Only feature level 10 accepts such ranges.
         - `ALLOCATION_LINGERS`: The allocation has been LINGERING for too long.
         - `ALLOCATION_OVERDUE`: The allocation was asked to end, and has not ended in time.
         - `ALLOCATION_END_UNPROVEN`: The allocation shows no sign of life, but its agent cannot prove that it has ended.
@@ -5104,12 +5117,19 @@ components:
           description: |-
             With `token`: the exit code of the instance, for the history. It implies `now`, and `may_run` must be false.
             Ignored with `force`.
+        forGood:
+          type: boolean
+          description: |-
+            The server will not restart, so its slot keeps no place, and other claims get the GPUs, CPUs and memory at once. This
+            also works after the allocation has ended, and concerns only the place of the allocation with this token. `force`
+            implies it. Below feature level 11 the field is ignored, and the place expires as usual.
     ReleaseResponse:
       type: object
       required:
       - released
       - revision
       - lingering
+      - placeEnded
       properties:
         released:
           type: boolean
@@ -5125,6 +5145,9 @@ components:
         lingering:
           type: boolean
           description: The allocation still exists, because its instance may still run.
+        placeEnded:
+          type: boolean
+          description: There was no such allocation, but the call has ended the place that its slot had kept.
     RemoveMemberRequest:
       type: object
       additionalProperties: false
@@ -5138,6 +5161,7 @@ components:
           description: |-
             Remove the member even if fewer than a majority of the remaining voters are reachable. The cluster then accepts
             no writes until enough of them are back. With `name`, this instead ends the allocations of the machine.
+            In both forms, it also removes a voter without which allocations stop for lack of disk space.
         name:
           type: string
           description: The name of a machine, in place of `id`.
@@ -5774,6 +5798,9 @@ components:
           allOf:
           - $ref: '#/components/schemas/StopRequest.Kind'
           description: Unlist ignores it.
+        forGood:
+          type: boolean
+          description: As in ReleaseRequest, whoever releases the allocation later. Unlist ignores it, and so does the stop of a waiting request.
     StopRequest.Kind:
       enum:
       - INSTANCE
@@ -5788,6 +5815,7 @@ components:
       type: object
       required:
       - revision
+      - placeEnded
       properties:
         allocation:
           allOf:
@@ -5797,6 +5825,9 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+        placeEnded:
+          type: boolean
+          description: As in ReleaseResponse.
     SubmittedJob:
       type: object
       description: A job of `portwarden submit`.
@@ -6173,6 +6204,7 @@ components:
       - CERTIFICATES_RECORDED
       - CERTIFICATES_REVOKED
       - TICK
+      - PLACE_ENDED
       type: string
       description: |-
         Later versions can add kinds. To keep a copy of the allocations, a client needs none of them: it stores the
@@ -6207,6 +6239,7 @@ components:
         - `CERTIFICATES_RECORDED`: The certificates of a machine were recorded. `reason` begins with its name.
         - `CERTIFICATES_REVOKED`: The certificates of a machine were revoked. `reason` has its name.
         - `TICK`: The cluster clock has advanced. Only a watch with `ticks` gets this event.
+        - `PLACE_ENDED`: A release or a stop has ended the place that a slot had kept. `reason` has the slot. A place that expires has no event.
     Worker:
       type: object
       description: 'A worker: its configuration, and how much of it is in use.'
@@ -6345,7 +6378,7 @@ components:
           type: string
           description: |-
             Host name or IP address at which clients reach the instances, if it differs from `address`, for example behind NAT.
-            Allocations show it. Several workers can have the same one. Empty: `address`.
+            Allocations show it. Several workers can have the same one, if their ranges do not overlap. Empty: `address`.
         memoryBytes:
           format: uint64
           pattern: ^[0-9]+$
