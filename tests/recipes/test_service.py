@@ -4,7 +4,8 @@ The test prints the table of docs/tutorials/scheduler.md. It has two forms:
 
 - By default, the servers are examples/server.py, and only the short events run.
 - `.ci/run llama` sets LLAMA_DIR, a directory with bin/llama-server and tiny.gguf. All events run,
-  and each outage lasts longer than the lease of `run`. A second test fills the GPUs with jobs.
+  and each outage lasts longer than the lease of `run`. A second test fills the GPUs with jobs,
+  and a third one loses the worker that has most servers.
 
 `EVENTS="hang_server cut_workers"` runs only the functions with these names.
 """
@@ -118,6 +119,12 @@ def test_service_keeps_answering(machine: Machine, capsys: pytest.CaptureFixture
 def test_service_on_full_gpus(machine: Machine, capsys: pytest.CaptureFixture[str]) -> None:
     events = [fill_gpus, restart_before_jobs, shrink_and_grow, lose_worker_on_full_gpus]
     run_events(Deployment(machine), events, capsys)
+
+
+@needs_nginx
+@pytest.mark.skipif(not LLAMA_DIR, reason="a part of `.ci/run llama`")
+def test_service_loses_most_servers(machine: Machine, capsys: pytest.CaptureFixture[str]) -> None:
+    run_events(Deployment(machine), [move_servers_to_gpu2, kill_fullest_worker], capsys)
 
 
 def run_events(
@@ -310,6 +317,32 @@ def cut_workers(site: Deployment, observer: Observer) -> None:
             site.machine.run(f"ip netns exec {worker} nft delete table ip cut")
         site.wait_for_workers("READY")
         site.converge(min_listed=1)
+
+
+def move_servers_to_gpu2(site: Deployment, observer: Observer) -> None:
+    with observer.event("three servers move to the other worker"), cordoned(site, "gpu1"):
+        fleet.kill(observer.choose_victims(3, "gpu1"))
+        observer.wait_until_unlisted()
+        site.converge(min_listed=7)
+
+
+def kill_fullest_worker(site: Deployment, observer: Observer) -> None:
+    """The dead servers are the majority, which must not look like an outage of portwarden."""
+    survivors = fleet.servers("gpu1")
+    assert len(survivors) == 2
+
+    with observer.event("the worker with eight servers dies, and they move to the other one"):
+        observer.choose_victims(8, "gpu2")
+        fleet.cut_power("gpu2")
+        observer.wait_until_unlisted()
+        wait_for(lambda: len(site.listed()) == 10, "ten servers are listed", RECOVERY_TIMEOUT)
+        assert survivors.items() <= fleet.servers("gpu1").items()
+
+    with observer.harmless_event("that worker returns"):
+        fleet.boot(site.machine, "gpu2")
+        site.start_up("gpu2")
+        site.wait_for_workers("READY")
+        site.converge(min_listed=10)
 
 
 def fill_gpus(site: Deployment, observer: Observer) -> None:
