@@ -44,6 +44,15 @@ class Service:
         return held.slot in self.slots and int(held.labels["version"]) >= self.version
 
 
+launches: dict[str, list[subprocess.Popen[bytes]]] = defaultdict(list)  # by worker
+
+
+def has_many_launches(worker: str) -> bool:
+    """sshd drops connections while 10 are logging in, so each of three replicas opens 3."""
+    launches[worker] = [process for process in launches[worker] if process.poll() is None]
+    return len(launches[worker]) >= 3
+
+
 def launch(service: Service, held: Allocation) -> None:
     """Starts `portwarden run` on the worker, and does not wait for the server."""
     run = ["portwarden", "run", held.name, "--grant", str(held.token), "--ready", "/health"]
@@ -51,9 +60,9 @@ def launch(service: Service, held: Allocation) -> None:
     run += ["--unhealthy-after", service.unhealthy_after, "--", *shlex.split(service.command)]
     detached = f"setsid --fork {shlex.join(run)} </dev/null >>{Path(held.slot).name}.log 2>&1"
 
-    ssh = ["ssh", "-n", "-o", "ConnectTimeout=5", "--", held.address]
+    ssh = ["ssh", "-n", "-o", "ConnectTimeout=5", "-o", "ServerAliveInterval=5", "--", held.address]
     shell = ["sh", "-c"] if held.address == "127.0.0.1" else ssh
-    subprocess.Popen([*shell, detached])
+    launches[held.worker].append(subprocess.Popen([*shell, detached]))
     print(f"starting {held.name} on {held.worker}", flush=True)
 
 
@@ -235,7 +244,9 @@ def reconcile(pw: Client, service: Service, memory: Memory, lease: int) -> None:
 
     for held in servers:
         is_startable = held.uncollected and held.labels == service.labels and service.wants(held)
-        if is_startable and held.granted_by == pw.caller() and is_due(f"launch {held.slot}", 5):
+        if not is_startable or held.granted_by != pw.caller() or has_many_launches(held.worker):
+            continue
+        if is_due(f"launch {held.slot}", 5):
             launch(service, held)
 
     for request in requests:

@@ -32,6 +32,7 @@ class Fleet:
 
         self.example = runpy.run_path(str(ROOT / "examples/scheduler.py"))["main"].__globals__
         self.example["time"] = SimpleNamespace(monotonic=lambda: self.now)
+        self.real_launch = self.example["launch"]
         self.example["launch"] = lambda _, held: self.launch(held)
         self.example["answers"] = lambda held: self.fate(held) == "healthy"
         self.configure(version=1)
@@ -278,6 +279,24 @@ def test_replica_starts_a_grant_that_could_be_its_own(
     fleet.servers[held.name] = replace(held, state="STARTING", uncollected=True, **change)
     fleet.run(1)
     assert bool(fleet.started) == is_started
+
+
+def test_slow_worker_gets_few_connections_at_once() -> None:
+    fleet = Fleet()
+    processes: list[SimpleNamespace] = []
+
+    def start_hanging_process(_: list[str]) -> SimpleNamespace:
+        processes.append(SimpleNamespace(poll=lambda: None))
+        return processes[-1]
+
+    fleet.example["launch"] = fleet.real_launch
+    fleet.example["subprocess"] = SimpleNamespace(Popen=start_hanging_process)
+    fleet.run(60)
+    assert len(processes) == 2 * 3
+
+    processes[0].poll = lambda: 255
+    fleet.run(60)
+    assert len(processes) == 2 * 3 + 1
 
 
 def test_surplus_server_on_a_lost_worker_is_stopped(fleet: Fleet) -> None:
