@@ -257,7 +257,11 @@ impl<'a> Facts<'a> {
                 inspect::response_without_times(recorded) == inspect::response_without_times(answer)
             }
             (End::Refused { code, message, .. }, Err(status)) => {
-                *code == status.code() as i32 && message == status.message()
+                // In an upgrade, the older version can lack the advice at the end of a message.
+                let added = status.message().strip_prefix(message.as_str());
+                let is_same =
+                    added.is_some_and(|added| added.is_empty() || added.starts_with("; "));
+                *code == status.code() as i32 && is_same
             }
             _ => false,
         }
