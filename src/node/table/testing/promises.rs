@@ -772,6 +772,19 @@ fn available_to(state: &State, head: &Request) -> State {
             table.put_worker(worker);
         }
     }
+
+    // A quarantine replaces the holder of a port, which would free it for the worker's rivals.
+    for name in state.workers_after(None).map(|worker| &worker.name) {
+        for number in state.ports_of_rivals(name) {
+            let mut worker = Worker::clone(table.worker(name).expect("both have the same workers"));
+            if let Some(pool) = worker.pool_of_mut(number)
+                && pool.taken(number) != Some(PortUnavailable::Reserved)
+            {
+                pool.quarantine(number, why.clone());
+            }
+            table.put_worker(worker);
+        }
+    }
     table
 }
 

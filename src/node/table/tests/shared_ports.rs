@@ -211,3 +211,32 @@ fn no_published_address_and_port_gets_a_second_holder() {
     });
     result.map_err(|error| error.to_string()).unwrap();
 }
+
+#[test]
+fn request_names_a_reserved_port_that_a_rival_has_taken() {
+    let on = |name| claim("unnamed", name);
+    let any = || on("w0").select("", Policy::Spread).count(1);
+    let now = |claims| Op::Submit(claims, false, false);
+    let ops = [
+        now(vec![any(), any()]),
+        now(vec![on("w0").count(1), any()]),
+        Op::Release(12),
+        Op::Sample,
+        Op::Sample,
+        Op::Submit(vec![any()], true, false),
+        now(vec![on("w2").count(1)]),
+        now(vec![any()]),
+        Op::Conflict(5),
+        now(vec![on("w1").specific(40002)]),
+        Op::Release(0),
+        Op::Release(1),
+        Op::Sample,
+        Op::Submit(vec![on("w2").contiguous(2)], false, true),
+        Op::Sample,
+        now(vec![on("w0").specific(40001)]),
+        now(vec![any(), any()]),
+        now(vec![any()]),
+        Op::Release(6),
+    ];
+    play(&[], &ops);
+}

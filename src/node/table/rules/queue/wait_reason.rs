@@ -247,7 +247,9 @@ impl State {
             usable.into_iter().filter(|gpu| is_missing(gpu) || is_spare(gpu) && would_do(gpu));
 
         let numbers = place.ports.iter().map(|port| port.number);
-        let ports = numbers.filter(|port| worker.pool_of(*port).is_none_or(|p| !p.is_free(*port)));
+        let of_rivals = self.ports_of_rivals(&worker.name);
+        let is_taken = |port: u16| worker.pool_of(port).is_none_or(|pool| !pool.is_free(port));
+        let ports = numbers.filter(|port| is_taken(*port) || of_rivals.contains(port));
         let (gpus, ports) = (gpus.collect_vec(), ports.collect_vec());
         let counted =
             if gpus.is_empty() && ports.is_empty() { worker.lacking(claim).next() } else { None };
