@@ -212,6 +212,8 @@ fn no_published_address_and_port_gets_a_second_holder() {
     result.map_err(|error| error.to_string()).unwrap();
 }
 
+/// A request reserves the ports 40004 and 40005 of `w2`, and `w1` then grants 40004 at the same
+/// address. After 40005 is released, the request waits for that port, and not just for its turn.
 #[test]
 fn request_names_a_reserved_port_that_a_rival_has_taken() {
     let on = |name| claim("unnamed", name);
