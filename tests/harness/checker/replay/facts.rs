@@ -11,6 +11,10 @@ use tonic::Status;
 use super::super::inspect;
 use crate::history::{End, History, Nanos, Op, Record};
 
+/// The start of the advice that this version appends to a refusal, and the baseline of an upgrade
+/// lacks. Any other addition is a difference: it can say that an allocation has ended.
+const NEW_ADVICE: &str = "; if that server will not return";
+
 /// A history, indexed by revision. `usize` values are indexes into `history.ops`.
 pub struct Facts<'a> {
     pub history: &'a History,
@@ -257,10 +261,10 @@ impl<'a> Facts<'a> {
                 inspect::response_without_times(recorded) == inspect::response_without_times(answer)
             }
             (End::Refused { code, message, .. }, Err(status)) => {
-                // In an upgrade, the older version can lack the advice at the end of a message.
-                let added = status.message().strip_prefix(message.as_str());
-                let is_same =
-                    added.is_some_and(|added| added.is_empty() || added.starts_with("; "));
+                let is_same = status
+                    .message()
+                    .strip_prefix(message.as_str())
+                    .is_some_and(|added| added.is_empty() || added.starts_with(NEW_ADVICE));
                 *code == status.code() as i32 && is_same
             }
             _ => false,
