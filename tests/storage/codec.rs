@@ -253,9 +253,9 @@ fn write_error_stops_the_encoding() {
     }
 }
 
-/// The number of random inputs. All of them take half a minute, so only CI has them.
+/// The number of random inputs. All of them take half a minute, so only a full run has them.
 fn cases() -> u32 {
-    if std::env::var_os("CI").is_some() { 2000 } else { 200 }
+    if std::env::var_os("PORTWARDEN_FULL").is_some() { 2000 } else { 200 }
 }
 
 proptest! {

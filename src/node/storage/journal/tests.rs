@@ -16,9 +16,9 @@ const SIZES: Sizes = Sizes { file: 4096, frame: 1024 };
 /// Larger files, so that frames cross the ends of blocks and of files.
 const LARGER: Sizes = Sizes { file: 3 * 4096, frame: 2048 };
 
-/// The number of random sequences. All of them take a minute, so only CI runs them.
+/// The number of random sequences. All of them take a minute, so only a full run has them.
 fn rounds() -> u64 {
-    if std::env::var_os("CI").is_some() { 100 } else { 20 }
+    if std::env::var_os("PORTWARDEN_FULL").is_some() { 100 } else { 20 }
 }
 
 /// Expected content of a disk.

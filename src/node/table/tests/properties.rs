@@ -22,7 +22,7 @@ use super::*;
 const WORKERS: [&str; 3] = ["w0", "w1", "w2"];
 const BOOTS: [&str; 3] = ["b1", "b2", "b3"];
 const NAMES: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
-/// Number of sequences in CI. Other runs have a tenth of them by default.
+/// Number of sequences with `PORTWARDEN_FULL`. Other runs have a tenth of them by default.
 const CASES: u32 = 1000;
 /// Maximum number of commands in a sequence.
 const STEPS: usize = 90;
@@ -927,16 +927,16 @@ pub(super) fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |n| n.parse().expect("a number"))
 }
 
-/// The number of sequences of a test that has `in_ci` of them in CI.
-pub(super) fn cases(in_ci: u32) -> u32 {
-    let default = if std::env::var_os("CI").is_some() { in_ci } else { in_ci / 10 };
+/// The number of sequences of a test that has `full` of them with `PORTWARDEN_FULL`.
+pub(super) fn cases(full: u32) -> u32 {
+    let default = if std::env::var_os("PORTWARDEN_FULL").is_some() { full } else { full / 10 };
     number("PORTWARDEN_CASES", default.into()) as u32
 }
 
-pub(super) fn runner(in_ci: u32) -> TestRunner {
+pub(super) fn runner(full: u32) -> TestRunner {
     let mut bytes = [0; 32];
     bytes[..8].copy_from_slice(&number("PORTWARDEN_SEED", 1).to_le_bytes());
-    let config = Config { cases: cases(in_ci), failure_persistence: None, ..Config::default() };
+    let config = Config { cases: cases(full), failure_persistence: None, ..Config::default() };
     TestRunner::new_with_rng(config, TestRng::from_seed(RngAlgorithm::ChaCha, &bytes))
 }
 

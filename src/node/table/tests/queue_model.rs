@@ -17,7 +17,7 @@ use super::restart_model::{Servers, check_restarts_succeed};
 use super::*;
 
 const OWNERS: [&str; 3] = ["ann", "bob", "cy"];
-/// Number of sequences in CI.
+/// Number of sequences in a full run.
 const CASES: u32 = 100;
 /// Events and refusals that must occur in a full run.
 const RESULTS: [&str; 17] = [

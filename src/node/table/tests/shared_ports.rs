@@ -15,7 +15,7 @@ use super::*;
 const ROUTER: &str = "203.0.113.5";
 const WORKERS: [&str; 3] = ["w0", "w1", "w2"];
 const PORTS: [u16; 6] = [40000, 40001, 40002, 40003, 40004, 40005];
-/// Number of sequences in CI.
+/// Number of sequences in a full run.
 const CASES: u32 = 300;
 
 /// A command. Numbers choose among the objects that exist when it is sent.

@@ -20,7 +20,7 @@ use super::properties::{cases, number};
 use crate::make::{ORIGIN, rebuilt};
 use crate::{self as table, *};
 
-/// The number of logs in CI.
+/// The number of logs in a full run.
 const CASES: u32 = 20;
 const COMMANDS_PER_LOG: usize = 2000;
 /// A digest costs as much as dozens of commands.

@@ -18,7 +18,7 @@ use self::trial::Trial;
 use super::properties::{cases, number};
 use crate::lab::{DAY, HOUR, Job};
 
-/// The number of labs in CI.
+/// The number of labs in a full run.
 const CASES: u32 = 10;
 
 fn seeds() -> Range<u64> {
