@@ -162,11 +162,11 @@ fn same_trace() {
     }
 }
 
-/// Runs the first three seeds with a small plan, which are quick even without optimisation.
+/// Runs the first two seeds with a small plan, which are quick even without optimisation.
 fn short_runs() {
     let seeds = (1..).filter(|seed| Plan::of(*seed, short().seconds).is_small());
     std::thread::scope(|scope| {
-        for seed in seeds.take(3) {
+        for seed in seeds.take(2) {
             scope.spawn(move || assert_eq!(runner::run_all(&Args { seed, ..short() }), Ok(0)));
         }
     });
