@@ -2,7 +2,8 @@
 
 The test prints the table of docs/tutorials/scheduler.md. It has two forms:
 
-- By default, the servers are examples/server.py, and only the short events run.
+- By default, the servers are examples/server.py, and only the short events run. No step of
+  `.ci/run` uses this form.
 - `.ci/run llama` sets LLAMA_DIR, a directory with bin/llama-server and tiny.gguf. All events run,
   and each outage lasts longer than the lease of `run`. A second test fills the GPUs with jobs,
   and a third one loses the worker that has most servers.
