@@ -17,6 +17,7 @@ use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
 use super::delay::Proxies;
+use super::json::{Connection, EtcdGets, EtcdPuts};
 use super::processes::{end_with_parent, free_ports};
 
 #[derive(Clone, PartialEq, Message)]
@@ -253,7 +254,6 @@ impl Etcd {
         clients: u32,
     ) -> anyhow::Result<Vec<Box<dyn Caller>>> {
         let channels = nodes.iter().map(|at| self.channel(*at)).collect::<Result<Vec<_>, _>>()?;
-        let key = |i: u32| format!("bench/{i}").into_bytes();
         let hot = b"bench/hot".to_vec();
         let first = |i: u32| (i * ANY_PORTS / clients) as usize;
         let put = |key: Vec<u8>, value: Vec<u8>| PutRequest { key, value };
@@ -271,6 +271,33 @@ impl Etcd {
         };
         Ok((0..clients).map(caller).collect())
     }
+
+    /// Creates the callers of `json-put` or `json-get`, which call the JSON gateway of the leader.
+    pub async fn json_callers(
+        &self,
+        name: &str,
+        clients: u32,
+    ) -> anyhow::Result<Vec<Box<dyn Caller>>> {
+        let leader = self.leader().await?;
+        let to_read = PutRequest { key: key(0), value: vec![b'x'; 64] };
+        call::<_, PutResponse>(&self.channel(leader)?, "/etcdserverpb.KV/Put", to_read).await?;
+
+        let mut callers: Vec<Box<dyn Caller>> = Vec::new();
+        for i in 0..clients {
+            let connection = Connection::open(&format!("127.0.0.1:{}", self.ports[leader])).await?;
+            callers.push(if name == "json-get" {
+                Box::new(EtcdGets { connection, key: key(0) })
+            } else {
+                Box::new(EtcdPuts { connection, key: key(i) })
+            });
+        }
+        Ok(callers)
+    }
+}
+
+/// The key that a caller writes. All callers read the key of the first one.
+fn key(caller: u32) -> Vec<u8> {
+    format!("bench/{caller}").into_bytes()
 }
 
 struct Puts {

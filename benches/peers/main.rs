@@ -18,6 +18,7 @@ mod etcd;
 mod failover;
 mod growth;
 mod jobs;
+mod json;
 mod network;
 mod ours;
 mod postgres;
@@ -75,10 +76,10 @@ struct Args {
     /// Write plots to this directory
     #[arg(long)]
     plots: Option<PathBuf>,
-    /// Run only the workloads and parts whose name contains this text; `summary` runs those of the
-    /// first table
-    #[arg(long)]
-    only: Option<String>,
+    /// Run only the workloads and parts whose name contains one of these texts, separated by
+    /// commas; `summary` runs those of the first table
+    #[arg(long, value_delimiter = ',')]
+    only: Vec<String>,
     /// Measure only portwarden instead, with a growing number of leases, watchers, callers and
     /// allocations
     #[arg(long)]
@@ -99,10 +100,11 @@ impl Args {
     }
 
     fn wants(&self, name: &str) -> bool {
-        match self.only.as_deref() {
-            Some("summary") => ["jobs", "failover"].contains(&name) || report::is_in_summary(name),
-            only => only.is_none_or(|only| name.contains(only)),
-        }
+        let selects = |text: &String| match text.as_str() {
+            "summary" => ["jobs", "failover"].contains(&name) || report::is_in_summary(name),
+            text => name.contains(text),
+        };
+        self.only.is_empty() || self.only.iter().any(selects)
     }
 
     fn workloads(&self) -> Vec<&'static Workload> {
@@ -228,10 +230,16 @@ const WORKLOADS: &[Workload] = &[
     of("portwarden", "allocate", 1, "unary allocate, then release, 1000 workers"),
     of("portwarden", "batch", 1, "the same with the ordinary calls of the Rust client"),
     of("etcd", "put", 1, "put of 64 bytes, with one key per client"),
+    of("portwarden", "json-allocate", 1, "unary allocate, then release, with JSON over HTTP/1.1"),
+    of("etcd", "json-put", 1, "put of 64 bytes through etcd's JSON gateway"),
     of("bare", "call", 1, "a call to a program that writes and syncs it together with two others"),
     of("portwarden", "allocate", 64, ""),
     of("etcd", "put", 64, ""),
     of("bare", "call", 64, ""),
+    of("portwarden", "json-allocate", 64, ""),
+    of("etcd", "json-put", 64, ""),
+    of("etcd", "json-put", 256, ""),
+    of("portwarden", "json-allocate", 256, ""),
     of("portwarden", "allocate", 256, ""),
     of("etcd", "put", 256, ""),
     of("portwarden", "batch", 256, "ordinary calls of the Rust client, which share requests"),
@@ -285,6 +293,8 @@ const WORKLOADS: &[Workload] = &[
     of("portwarden", "get-batch", 256, "linearizable read of an allocation, in batches"),
     of("portwarden", "get", 256, "the same as a unary call to the leader"),
     of("etcd", "get", 256, "linearizable range of one key"),
+    of("portwarden", "json-get", 256, "linearizable read at the leader, with JSON over HTTP/1.1"),
+    of("etcd", "json-get", 256, "linearizable range of one key through etcd's JSON gateway"),
     of(
         "portwarden",
         "get-spread",
@@ -332,7 +342,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
     }
     ensure!(
         args.wants_anything(),
-        "no workload (such as etcd/put@64) and no part (such as jobs) contains the text of --only"
+        "no workload (such as etcd/put@64) and no part (such as jobs) contains a text of --only"
     );
     let within = std::path::absolute(args.dir.as_deref().unwrap_or("/var/tmp".as_ref()))?;
     let dir = tempfile::Builder::new().prefix("portwarden-loadgen-").tempdir_in(within)?;
@@ -433,16 +443,22 @@ async fn compare_servers(args: &Args, dir: &Path, results: &mut Results) -> anyh
         for (workload, reports) in in_turns(round, workloads.iter().zip(&mut measured)) {
             let Workload { system, name, clients, .. } = **workload;
             let clients = clients.min(effort.clients_max);
-            let report = match system {
-                "portwarden" => ours.drive(name, clients, &effort).await?,
-                "python" => ours.drive_python(name, clients, &effort).await?,
-                "etcd" => effort.drive(name, etcd.callers(name, clients).await?).await?,
-                "bare" => effort.drive(name, bare.callers(name, clients)?).await?,
+            let report = match (system, name) {
+                ("portwarden", "json-allocate" | "json-get") => {
+                    ours.drive_json(name, clients, &effort).await?
+                }
+                ("portwarden", _) => ours.drive(name, clients, &effort).await?,
+                ("python", _) => ours.drive_python(name, clients, &effort).await?,
+                ("etcd", "json-put" | "json-get") => {
+                    effort.drive(name, etcd.json_callers(name, clients).await?).await?
+                }
+                ("etcd", _) => effort.drive(name, etcd.callers(name, clients).await?).await?,
+                ("bare", _) => effort.drive(name, bare.callers(name, clients)?).await?,
                 _ => effort.drive(name, postgres.callers(name, clients).await?).await?,
             };
             eprintln!(
-                "round {}/{rounds} {system:>10} {name:<9} {clients:>4} clients {:>9.0}/s p50 {:.2} \
-                 ms p99 {:.2} ms{}",
+                "round {}/{rounds} {system:>10} {name:<13} {clients:>4} clients {:>9.0}/s \
+                 p50 {:.2} ms p99 {:.2} ms{}",
                 round + 1,
                 report.operations_per_second,
                 report.latency["all"].p50_ms,

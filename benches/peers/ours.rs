@@ -14,6 +14,7 @@ use rustix::process::Signal;
 
 use super::Effort;
 use super::delay::Proxies;
+use super::json::{self, Connection};
 use super::processes::{end_with_parent, output};
 
 pub const MIB: f64 = 1_048_576.0;
@@ -288,6 +289,37 @@ impl Ours {
     /// Measures a workload with the Rust client.
     pub async fn drive(&self, name: &str, clients: u32, effort: &Effort) -> anyhow::Result<Report> {
         let (callers, left) = self.callers(name, clients).await?;
+        let report = effort.drive(name, callers).await?;
+        self.clean_up(left).await?;
+        Ok(report)
+    }
+
+    /// Measures `json-allocate` or `json-get` at the leader, on the same workers and allocations as
+    /// with gRPC.
+    pub async fn drive_json(
+        &self,
+        name: &str,
+        clients: u32,
+        effort: &Effort,
+    ) -> anyhow::Result<Report> {
+        // Without callers, the workload for gRPC only creates its workers and allocations.
+        let is_read = name == "json-get";
+        let (_, left) = self.callers(if is_read { "get" } else { "allocate" }, 0).await?;
+        let request = v1::ListRequest { name_prefix: left.prefix().into(), ..Default::default() };
+        let to_read = self.client()?.list(request).await?.items;
+        let leader = self.endpoints().swap_remove(self.leader().await?);
+
+        let mut callers: Vec<Box<dyn Caller>> = Vec::new();
+        for i in 0..clients {
+            let connection = Connection::open(&leader).await?;
+            callers.push(if is_read {
+                let name = to_read[i as usize % to_read.len()].name.clone();
+                Box::new(json::Reads { connection, name })
+            } else {
+                Box::new(json::Pairs::new(connection, left.prefix(), self.workers, i))
+            });
+        }
+
         let report = effort.drive(name, callers).await?;
         self.clean_up(left).await?;
         Ok(report)

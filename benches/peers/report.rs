@@ -63,12 +63,36 @@ const SUMMARY: &[(&str, Ratio)] = &[
         ("get_spread_vs_etcd_256", "portwarden/get-spread@256", "etcd/get-spread@256"),
     ),
     (
+        "rate of allocations with JSON, 64 clients, against etcd's JSON gateway",
+        ("allocate_json_vs_etcd_json_64", "portwarden/json-allocate@64", "etcd/json-put@64"),
+    ),
+    (
+        "rate of allocations with JSON, 256 clients, against etcd's JSON gateway",
+        ("allocate_json_vs_etcd_json_256", "portwarden/json-allocate@256", "etcd/json-put@256"),
+    ),
+    (
+        "rate of allocations with JSON, 256 clients, against our unary gRPC",
+        ("allocate_json_vs_rpc_256", "portwarden/json-allocate@256", "portwarden/allocate@256"),
+    ),
+    (
+        "rate of reads with JSON, 256 callers of the leader, against etcd's JSON gateway",
+        ("get_json_vs_etcd_json_256", "portwarden/json-get@256", "etcd/json-get@256"),
+    ),
+    (
+        "rate of reads with JSON, 256 callers of the leader, against our unary gRPC",
+        ("get_json_vs_rpc_256", "portwarden/json-get@256", "portwarden/get@256"),
+    ),
+    (
         "time without writes if the leader hangs, against etcd",
         ("stopped_vs_etcd", "portwarden stopped", "etcd stopped"),
     ),
     (
         "time of one caller, against etcd's put",
         ("ours_p50_1_vs_etcd", "portwarden/allocate@1 p50", "etcd/put@1 p50"),
+    ),
+    (
+        "time of one caller with JSON, against etcd's JSON gateway",
+        ("json_p50_1_vs_etcd_json", "portwarden/json-allocate@1 p50", "etcd/json-put@1 p50"),
     ),
     (
         "time of one caller, against the bare programs",
@@ -130,6 +154,8 @@ const DETAILS: &[Ratio] = &[
     ("bare_stream_vs_etcd_put_2048", "bare/batch@2048", "etcd/put@2048"),
     ("get_stream_vs_etcd_256", "portwarden/get-batch@256", "etcd/get@256"),
     ("get_stale_vs_etcd_256", "portwarden/get-stale@256", "etcd/get-stale@256"),
+    ("allocate_json_vs_etcd_rpc_256", "portwarden/json-allocate@256", "etcd/put@256"),
+    ("get_json_vs_etcd_rpc_256", "portwarden/json-get@256", "etcd/get@256"),
     ("etcd_failover_vs_ours", "etcd killed", "portwarden killed"),
     ("etcd_stopped_vs_ours", "etcd stopped", "portwarden stopped"),
 ];
