@@ -214,8 +214,7 @@ pub(super) async fn commit(
     command: Command,
     Context { caller, deadline, .. }: &Context,
 ) -> Result<Written, Failure> {
-    let results = node.propose_all(vec![command], caller.principal(), *deadline).await;
-    let written = results.into_iter().next().expect("one result for one command")?;
+    let written = node.propose_as(command, caller.principal(), *deadline).await?;
     let applied = &written.applied;
     tracing::debug!(revision = applied.revision.0, refused = applied.outcome.is_err(), "applied");
     Ok(written)

@@ -273,6 +273,16 @@ impl Node {
         self.parts.writer.propose(command, deadline)
     }
 
+    /// Like [`Node::propose_all`], for one command.
+    pub fn propose_as(
+        &self,
+        command: Command,
+        caller: Option<&Arc<Principal>>,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Written, CallError>> {
+        self.parts.writer.propose_as(command, caller, deadline)
+    }
+
     /// Proposes many commands of one caller. Returns one result for each, in the same order.
     pub fn propose_all(
         &self,

@@ -156,10 +156,16 @@ impl Proposer {
         (proposer, Lanes { urgent: urgent_queue, normal: normal_queue })
     }
 
-    /// Proposes one command of this node itself, and returns once the node has applied it.
-    pub async fn propose(&self, command: Command, deadline: Instant) -> Result<Written, CallError> {
-        let answer = self.propose_all(vec![command], None, deadline).await.pop();
-        answer.expect("one answer to one command")
+    /// Proposes one command, and returns once this node has applied it.
+    pub async fn propose(
+        &self,
+        command: Command,
+        caller: Option<&Arc<Principal>>,
+        deadline: Instant,
+    ) -> Result<Written, CallError> {
+        let BatchReply { mut applied, specs } =
+            self.propose_group(vec![command], caller.cloned(), deadline).await?;
+        Ok(Written { applied: applied.pop().expect("one answer to one command"), specs })
     }
 
     /// Proposes many commands of one caller in as few entries as possible. Returns one result for
@@ -673,7 +679,7 @@ mod tests {
     async fn full_lane_rejects_commands_and_urgent_lane_has_its_own_capacity() {
         let (proposer, mut lanes) = Proposer::with_lanes();
         let deadline = Instant::now() + Duration::from_secs(60);
-        let propose = |command| proposer.propose(command, deadline).now_or_never();
+        let propose = |command| proposer.propose(command, None, deadline).now_or_never();
         let grant = || Command::GrantLease { ttl: Millis(1000) };
         for _ in 0..LANE_COMMANDS_MAX {
             assert!(propose(grant()).is_none());
@@ -831,7 +837,7 @@ mod tests {
         let (proposer, mut lanes) = Proposer::with_lanes();
         let trace = request_trace::RequestTrace::new("a".into(), Instant::now());
         let deadline = Instant::now() + Duration::from_secs(9);
-        let write = proposer.propose(Command::GrantLease { ttl: Millis(1000) }, deadline);
+        let write = proposer.propose(Command::GrantLease { ttl: Millis(1000) }, None, deadline);
         let mut entry = Entry::default();
         let pack = async {
             tokio::time::sleep(Duration::from_secs(2)).await;
@@ -851,10 +857,10 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(60);
         let mut entry = Entry::default();
         let grant = || Command::GrantLease { ttl: Millis(1000) };
-        assert!(proposer.propose(grant(), deadline).now_or_never().is_none(), "dropped");
+        assert!(proposer.propose(grant(), None, deadline).now_or_never().is_none(), "dropped");
         entry.add(lanes.normal.recv().await.unwrap());
         assert!(entry.commands.is_empty());
-        let waits = proposer.propose(grant(), deadline);
+        let waits = proposer.propose(grant(), None, deadline);
         tokio::pin!(waits);
         assert!(waits.as_mut().now_or_never().is_none());
         entry.add(lanes.normal.recv().await.unwrap());

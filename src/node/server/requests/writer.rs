@@ -48,11 +48,10 @@ impl Writer {
         command: Command,
         deadline: Deadline,
     ) -> Result<Written, CallError> {
-        if let Some(refused) = self.refuse_above_level(&command) {
-            return Ok(refused);
+        if let Some(refused) = self.refusal(&command, None, self.refuses_growth().as_deref()) {
+            return refused;
         }
-        self.admit(std::slice::from_ref(&command)).into_iter().collect::<Result<(), _>>()?;
-        let written = self.proposer.propose(command, deadline).await?;
+        let written = self.proposer.propose(command, None, deadline).await?;
         self.replica.set_recovered();
         Ok(written)
     }
@@ -76,8 +75,13 @@ impl Writer {
         caller: Option<&Arc<Principal>>,
         deadline: Deadline,
     ) -> Result<Written, CallError> {
-        let answer = self.propose_all(vec![command], caller, deadline).await.pop();
-        answer.expect("one answer to one command")
+        self.wait_for_feature_level(deadline).await?;
+        if let Some(refused) = self.refusal(&command, caller, self.refuses_growth().as_deref()) {
+            return refused;
+        }
+        let written = self.proposer.propose(command, caller, deadline).await?;
+        self.replica.set_recovered();
+        Ok(written)
     }
 
     /// Proposes many commands of one caller. Returns one result for each, in the same order; urgent
@@ -92,13 +96,12 @@ impl Writer {
             return commands.iter().map(|_| Err(error.clone())).collect();
         }
 
+        let low_space = self.refuses_growth();
         let mut admitted = Vec::with_capacity(commands.len());
         // The answer for each command that is refused without a proposal.
         let mut refused = Vec::with_capacity(commands.len());
-        for (verdict, command) in self.admit(&commands).into_iter().zip(commands) {
-            let throttled = caller.and_then(|caller| self.throttle.refusal(caller, &command));
-            let verdict = throttled.map_or(verdict, Err);
-            let answer = verdict.map(|()| self.refuse_above_level(&command)).transpose();
+        for command in commands {
+            let answer = self.refusal(&command, caller, low_space.as_deref());
             if answer.is_none() {
                 admitted.push(command);
             }
@@ -125,6 +128,30 @@ impl Writer {
         Ok(())
     }
 
+    /// Returns the answer to a command that must not be proposed. `low_space` is the result of
+    /// [`Writer::refuses_growth`].
+    fn refusal(
+        &self,
+        command: &Command,
+        caller: Option<&Arc<Principal>>,
+        low_space: Option<&str>,
+    ) -> Option<Result<Written, CallError>> {
+        if let Some(throttled) = caller.and_then(|caller| self.throttle.refusal(caller, command)) {
+            return Some(Err(throttled));
+        }
+
+        if let Some(why) = low_space
+            && self.replica.with_state(|state| disk_space::grows(command, state))
+        {
+            metrics::counter!("portwarden_proposals_refused_total", "reason" => "low_space")
+                .increment(1);
+            let retry_after = disk_space::RETRY_AFTER;
+            return Some(Err(CallError::LowSpace { why: why.into(), retry_after }));
+        }
+
+        self.refuse_above_level(command).map(Ok)
+    }
+
     /// Returns the refusal of a command whose feature level the cluster has not reached. The
     /// command must not enter the log, because members with an older version could not decode it.
     fn refuse_above_level(&self, command: &Command) -> Option<Written> {
@@ -135,23 +162,6 @@ impl Writer {
             let applied = Applied { revision: state.revision, outcome };
             Some(Written { applied, specs: Arc::default() })
         })
-    }
-
-    /// Decides for each command whether there is enough disk space to propose it. Used on the
-    /// leader.
-    fn admit(&self, commands: &[Command]) -> Vec<Result<(), CallError>> {
-        let Some(why) = self.refuses_growth() else { return vec![Ok(()); commands.len()] };
-
-        let state = &self.replica.table().state;
-        let admit = |command| {
-            if !disk_space::grows(command, state) {
-                return Ok(());
-            }
-            metrics::counter!("portwarden_proposals_refused_total", "reason" => "low_space")
-                .increment(1);
-            Err(CallError::LowSpace { why: why.clone(), retry_after: disk_space::RETRY_AFTER })
-        };
-        commands.iter().map(admit).collect()
     }
 
     /// Returns why commands that make the table grow are refused now, or `None` if they are not.
