@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::TryFutureExt as _;
+use futures::future::BoxFuture;
 use http_body::Body as _;
 use portwarden_identity::Role;
 use portwarden_listener::budget::ConnectionBudget;
@@ -141,7 +142,7 @@ impl Router {
         let unstarted = is_http2.then(|| budget.turns().delay_next());
         async move {
             drop(unstarted);
-            let respond = async { Box::pin(self.respond(&client, request)).await };
+            let respond = async { self.respond(client.clone(), request).await };
             let response = client.account().run(respond).await;
             if client.caller.is_account() { count_error(&budget, response) } else { response }
         }
@@ -149,18 +150,31 @@ impl Router {
 
     /// Serves one HTTP request.
     ///
-    /// Unary gRPC calls are by far the most frequent ones. The futures of all others are boxed, so
-    /// that the future of this function stays small.
-    pub async fn respond(&self, client: &Client, request: Request<Body>) -> Response<Body> {
-        let mut response = if json::is_grpc(&request) {
-            self.serve(Protocol::Grpc, client, request).await.unwrap_or_else(Status::into_http)
-        } else {
-            let is_targets = request.uri().path() == json::TARGETS_PATH;
-            let protocol = if is_targets { Protocol::Targets } else { Protocol::Json };
-            let serve = |request| self.serve(protocol, client, request);
-            let respond = json::respond(&self.web, client.connection.as_ref(), request, serve);
-            with_date(Box::pin(respond).await)
-        };
+    /// The futures are large. Without the boxes, hyper and tokio would copy them several times.
+    /// Each protocol has its own box, so that neither allocates the future of the other.
+    pub fn respond(
+        self: Arc<Self>,
+        client: Arc<Client>,
+        request: Request<Body>,
+    ) -> BoxFuture<'static, Response<Body>> {
+        if json::is_grpc(&request) {
+            return Box::pin(async move {
+                let result = self.serve(Protocol::Grpc, &client, request).await;
+                self.with_predecessors(result.unwrap_or_else(Status::into_http))
+            });
+        }
+
+        let is_targets = request.uri().path() == json::TARGETS_PATH;
+        let protocol = if is_targets { Protocol::Targets } else { Protocol::Json };
+        Box::pin(async move {
+            let serve = |request| self.serve(protocol, &client, request);
+            let response =
+                json::respond(&self.web, client.connection.as_ref(), request, serve).await;
+            self.with_predecessors(with_date(response))
+        })
+    }
+
+    fn with_predecessors(&self, mut response: Response<Body>) -> Response<Body> {
         affinity::announce(self.services.api.node(), response.headers_mut());
         response
     }

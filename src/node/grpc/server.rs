@@ -109,10 +109,9 @@ where
     let service = service_fn(move |request: Request<Incoming>| {
         let (router, client) = shared.clone();
         let request = request.map(Body::new);
-        // Without the boxes, hyper and tokio would copy these large futures several times.
         let response = match client.limited().cloned() {
             Some(budget) => router.respond_within(budget, client, request).boxed(),
-            None => async move { router.respond(&client, request).await }.boxed(),
+            None => router.respond(client, request),
         };
         response.map(Ok::<_, Infallible>)
     });
