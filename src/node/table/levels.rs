@@ -22,3 +22,6 @@ pub(crate) const SPREAD_LEVEL: u32 = 11;
 /// From this level on, the claim and the quota of a restart give its time limit, and a slot keeps
 /// its place while it waits in the queue.
 pub(crate) const ONE_SERVER_LEVEL: u32 = 11;
+/// From this level on, the bounds of the queue also hold with CPUs, host memory, named ports and
+/// shares of GPUs (decisions 31 and 41).
+pub(crate) const ALL_RESOURCES_LEVEL: u32 = 11;

@@ -17,17 +17,21 @@
 //! 19 hours may *backfill* the free GPUs of `w3`, because it ends before `train`.
 
 use std::cell::LazyCell;
+use std::sync::Arc;
 
 use itertools::Itertools as _;
 
 use super::budget::Budget;
+use crate::levels::ALL_RESOURCES_LEVEL;
 use crate::state::State;
+use crate::state::worker::Worker;
 use crate::values::allocation::Allocation;
+use crate::values::claim::Claim;
 use crate::values::counted_resources::Counted;
 use crate::values::horizon::Horizon;
 use crate::values::names::{InstanceName, Millis};
 use crate::values::place::Resources;
-use crate::values::request::Request;
+use crate::values::request::{Request, Standing};
 
 /// The time for which backfilling expects a holder without a time limit to continue.
 const UNKNOWN_REMAINING: Millis = Millis(900_000);
@@ -50,6 +54,25 @@ impl State {
         self.queue.horizon(head.arrived)
     }
 
+    /// Whether the request has more than ports. All other resources are costly to keep idle in a
+    /// reservation.
+    pub(crate) fn has_horizon(&self, head: &Request) -> bool {
+        if self.feature_level < ALL_RESOURCES_LEVEL {
+            return head.claims.iter().any(|claim| claim.gpus.is_some() || claim.cpus > 0);
+        }
+        !head.claims.iter().all(|claim| claim.has_only_ports())
+    }
+
+    /// Whether the holder has taken CPUs from the head's reservation, as a claim with GPUs may. The
+    /// head then overcommits them, because an endless series of such holders would starve it.
+    pub(crate) fn has_taken_cpus_from(&self, head: &Request, held: &Allocation) -> bool {
+        self.feature_level >= ALL_RESOURCES_LEVEL
+            && !head.wants_gpus()
+            && !held.gpus.is_empty()
+            && matches!(head.standing, Standing::Reserved(since) if held.grant.gang > since)
+            && head.reserved_on(&held.worker).next().is_some()
+    }
+
     /// Whether the holder is expected to end even without the minimum of the horizon.
     pub(crate) fn is_typical(&self, head: &Request, held: &Allocation) -> bool {
         self.may_end_within(held, self.horizon(head).typical_age)
@@ -66,10 +89,9 @@ impl State {
             && (is_young || ends || held.grant.preemptible || self.is_leaving_for_good(held))
     }
 
-    /// Whether the head may reserve resources of this holder. Idle ports cost little, so the
-    /// holder's age matters only to a head that wants GPUs or CPUs.
+    /// Whether the head may reserve resources of this holder.
     pub(crate) fn may_wait_for(&self, head: &Request, held: &Allocation) -> bool {
-        let always = !head.computes() || head.priority > held.priority.min(0);
+        let always = !self.has_horizon(head) || head.priority > held.priority.min(0);
         !held.overdue && (always || self.is_expected_to_end(head, held))
     }
 
@@ -85,8 +107,7 @@ impl State {
             |name: &InstanceName| self.allocation(name).map(|h| &**h).filter(|h| stays(h));
         let mut found = Vec::new();
 
-        // Several claims can want the same GPU or counted resource. Only the largest of them has to
-        // be checked.
+        // Several claims can want the same GPU. Only the largest of them has to be checked.
         for worker in head.reserved_workers().filter_map(|name| self.worker(name)) {
             let (claims, places): (Vec<_>, Vec<_>) = head.reserved_on(&worker.name).unzip();
             let others = self.vacancies_on(&worker.name).filter(|v| !self.is_kept_for(v, head));
@@ -119,19 +140,15 @@ impl State {
             found.extend(ports.filter_map(|port| staying(worker.pool_of(port)?.holder(port)?)));
 
             for kind in Counted::ALL {
-                let lacking = claims.iter().filter(|claim| worker.lacking(claim).contains(&kind));
-                let Some(claim) = lacking.max_by_key(|claim| worker.need_of(claim, kind)) else {
-                    continue;
-                };
-
                 let holders = worker.allocations.keys().filter_map(staying);
-                let holders = holders
-                    .filter(|held| worker.competes_for(kind, claim, &held.claim))
-                    .collect_vec();
-                let taken: u64 = holders.iter().map(|held| worker.need_of(&held.claim, kind)).sum();
-                if taken + worker.need_of(claim, kind) > worker.spec.total(kind) {
-                    found.extend(holders);
+                if self.feature_level < ALL_RESOURCES_LEVEL {
+                    found.extend(counted_obstacles_at_level_10(worker, kind, &claims, holders));
+                    continue;
                 }
+
+                let holders = holders
+                    .filter(|held| kind != Counted::Cpus || !self.has_taken_cpus_from(head, held));
+                found.extend(counted_obstacles(worker, kind, &claims, holders, &restarting));
             }
         }
 
@@ -142,7 +159,7 @@ impl State {
     pub(crate) fn obstacle_steps(&self, head: &Request) -> u64 {
         let workers = head.reserved_workers().filter_map(|name| self.worker(name));
         let holders = workers.map(|worker| worker.allocations.len() as u64);
-        if head.computes() && !head.has_victims() {
+        if self.has_horizon(head) && !head.has_victims() {
             EXAMINE_HOLDER_STEPS * holders.sum::<u64>()
         } else {
             0
@@ -151,7 +168,7 @@ impl State {
 
     /// The longest time limit with which a request may use the head's reserved GPUs.
     pub(crate) fn backfill_window(&self, head: &Request) -> Millis {
-        if head.has_victims() || !head.computes() {
+        if head.has_victims() || !self.has_horizon(head) {
             return Millis(0);
         }
         let counts = |held: &Allocation| {
@@ -165,7 +182,7 @@ impl State {
     pub(super) fn loan_of(&self, head: &Request) -> Loan {
         Loan {
             backfill_window: self.backfill_window(head),
-            binds_only_lower: head.computes()
+            binds_only_lower: self.has_horizon(head)
                 && !self.obstacles(head, |held| !self.is_expected_to_end(head, held)).is_empty(),
         }
     }
@@ -185,6 +202,9 @@ impl State {
                     || self.worker(&held.worker).is_some_and(|worker| {
                         worker
                             .lacking(claim)
+                            .filter(|kind| {
+                                *kind != Counted::Cpus || !self.has_taken_cpus_from(head, held)
+                            })
                             .any(|kind| worker.competes_for(kind, claim, &held.claim))
                     })
             })
@@ -204,4 +224,48 @@ impl State {
         });
         windows.min_by_key(|(_, window)| *window)
     }
+}
+
+/// The holders of a counted resource, if they leave too little of it for the claims together.
+fn counted_obstacles<'a>(
+    worker: &Worker,
+    kind: Counted,
+    claims: &[&Arc<Claim>],
+    holders: impl Iterator<Item = &'a Allocation>,
+    restarting: &[&'a Allocation],
+) -> Vec<&'a Allocation> {
+    let Some(claim) = claims.iter().find(|claim| worker.need_of(claim, kind) > 0) else {
+        return Vec::new();
+    };
+
+    // CPUs are kept only among claims with GPUs, and among those without.
+    let is_alike =
+        |other: &Claim| kind == Counted::Memory || other.gpus.is_some() == claim.gpus.is_some();
+    let restarting = restarting.iter().copied().filter(|held| is_alike(&held.claim));
+    let holders = holders.chain(restarting);
+    let holders =
+        holders.filter(|held| worker.competes_for(kind, claim, &held.claim)).collect_vec();
+
+    let taken: u64 = holders.iter().map(|held| worker.need_of(&held.claim, kind)).sum();
+    let own = claims.iter().filter(|other| is_alike(other));
+    let wanted: u64 = own.map(|other| worker.need_of(other, kind)).sum();
+    if taken + wanted > worker.spec.total(kind) { holders } else { Vec::new() }
+}
+
+/// Like [`counted_obstacles`], but only for the largest claim, and without restarts.
+fn counted_obstacles_at_level_10<'a>(
+    worker: &Worker,
+    kind: Counted,
+    claims: &[&Arc<Claim>],
+    holders: impl Iterator<Item = &'a Allocation>,
+) -> Vec<&'a Allocation> {
+    let lacking = claims.iter().filter(|claim| worker.lacking(claim).contains(&kind));
+    let Some(claim) = lacking.max_by_key(|claim| worker.need_of(claim, kind)) else {
+        return Vec::new();
+    };
+
+    let holders =
+        holders.filter(|held| worker.competes_for(kind, claim, &held.claim)).collect_vec();
+    let taken: u64 = holders.iter().map(|held| worker.need_of(&held.claim, kind)).sum();
+    if taken + worker.need_of(claim, kind) > worker.spec.total(kind) { holders } else { Vec::new() }
 }

@@ -21,11 +21,12 @@ use super::spread::{self, Spread};
 use super::worker_copies::{Names, candidates_for, have_ports, place_among, suitable, usable_gpus};
 use crate::command::refusal::Refusal;
 use crate::command::shortage::Shortage;
+use crate::levels::ALL_RESOURCES_LEVEL;
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::state::State;
-use crate::state::worker::{Worker, WorkerPhase};
+use crate::state::worker::{Gpu, Worker, WorkerPhase};
 use crate::values::allocation::{Allocation, HeldGpu, HeldPort};
-use crate::values::claim::{Claim, Ports, single_share};
+use crate::values::claim::{Claim, GpuChoice, Ports, single_share};
 use crate::values::counted_resources::Counted;
 use crate::values::names::{InstanceName, Millis, Port, WorkerName};
 use crate::values::owner::Owner;
@@ -193,6 +194,12 @@ impl<'a> QueueSearch<'a> {
             worker.with_kept_ports(self.claims, self.owner)
         };
 
+        let cpus = Counted::Cpus as usize;
+        let overcommitted = self.cpus_to_overcommit(worker, budget);
+        if overcommitted > 0 {
+            view.to_mut().held.with_gpus[cpus] -= overcommitted;
+        }
+
         for number in self.state.ports_of_rivals(&worker.name) {
             budget.add_overhead(PORT_STEPS);
             view.to_mut().take_port(&InstanceName::lowest(), number);
@@ -213,10 +220,35 @@ impl<'a> QueueSearch<'a> {
         if let Cow::Owned(view) = &mut view
             && self.claims.iter().all(|claim| claim.gpus.is_none())
         {
-            let cpus = Counted::Cpus as usize;
-            view.held.with_gpus[cpus] = worker.held.with_gpus[cpus];
+            view.held.with_gpus[cpus] = worker.held.with_gpus[cpus] - overcommitted;
         }
         view
+    }
+
+    /// The waiting request of this search, if it has CPUs but no GPUs.
+    fn head_without_gpus(self) -> Option<&'a Request> {
+        if self.state.feature_level < ALL_RESOURCES_LEVEL
+            || self.claims.iter().any(|claim| claim.gpus.is_some())
+            || self.claims.iter().all(|claim| claim.cpus == 0)
+        {
+            return None;
+        }
+        self.state.queue.requests.get(&self.order_key.arrived).map(|(head, _)| &**head)
+    }
+
+    /// The CPUs that holders on this worker [have taken](State::has_taken_cpus_from) from the
+    /// request's reservation.
+    fn cpus_to_overcommit(self, worker: &Worker, budget: &mut Budget) -> u64 {
+        let head = self.head_without_gpus();
+        let Some(head) = head.filter(|head| head.reserved_on(&worker.name).next().is_some()) else {
+            return 0;
+        };
+
+        let names: BTreeSet<_> = worker.gpus.iter().flat_map(|gpu| gpu.holders.keys()).collect();
+        budget.add_overhead(EXAMINE_HOLDER_STEPS * names.len() as u64);
+        let holders = names.into_iter().filter_map(|name| self.state.allocation(name));
+        let takers = holders.filter(|held| self.state.has_taken_cpus_from(head, held));
+        takers.map(|held| u64::from(held.claim.cpus)).sum()
     }
 
     /// Whether the worker has a free and unreserved GPU that the claim accepts, or a port if the
@@ -238,6 +270,36 @@ impl<'a> QueueSearch<'a> {
             None => view.pools.iter().any(|pool| pool.free_count() + pool.closing_count() > 0),
         };
         has_room && worker.phase == WorkerPhase::Ready
+    }
+
+    /// Whether a later request could take something on this worker that the claim competes for.
+    ///
+    /// The rest of a GPU that is too full for the claim counts only once a smaller share has passed
+    /// the request there. Otherwise one notebook on 4 GiB would make each request for a whole GPU
+    /// reserve, and owners would take turns whatever they hold.
+    pub(crate) fn could_lose_on(self, claim: &Claim, worker: &Worker, budget: &mut Budget) -> bool {
+        let Some(request) = claim.gpus.as_deref() else {
+            return self.has_something_for(claim, worker, budget);
+        };
+
+        let view = self.view(worker, budget);
+        let is_at_stake = |gpu: &Gpu| {
+            let wanted = match &request.which {
+                GpuChoice::Count(_, share) => *share,
+                GpuChoice::Indexes(shares) => shares[&gpu.index],
+            };
+            let has_passed = |(name, share)| {
+                gpu.taken_bytes(share) < gpu.taken_bytes(wanted)
+                    && (self.state.allocation(name))
+                        .is_some_and(|held| held.grant.gang > self.order_key.turn)
+            };
+            gpu.fits(wanted) || gpu.holders().any(has_passed)
+        };
+
+        let gpus = usable_gpus(&view, claim, budget);
+        let gpus = gpus.into_iter().filter(|gpu| view.has_room_on(gpu)).collect_vec();
+        budget.add_overhead(gpus.iter().map(|gpu| gpu.holders.len() as u64).sum());
+        worker.phase == WorkerPhase::Ready && gpus.into_iter().any(is_at_stake)
     }
 
     /// Whether a part of these places is free, and not reserved by an earlier head.
@@ -284,7 +346,10 @@ impl<'a> QueueSearch<'a> {
             let may_be_kept = claim.names_ports();
             let all =
                 may_be_kept.then(|| candidates_for(self.state, claim, Order::Installed, budget));
-            let names = first.into_iter().chain(with_room).chain(all.into_iter().flatten());
+            // Nor does it count the CPUs that a head may overcommit.
+            let reserved = self.head_without_gpus().into_iter().flat_map(Request::reserved_workers);
+            let others = reserved.chain(all.into_iter().flatten());
+            let names = first.into_iter().chain(with_room).chain(others);
             Box::new(spread::reorder(spread, claim, names, budget))
         };
         let view = |worker, budget: &mut _| self.view(worker, budget);

@@ -4,7 +4,8 @@
 //! two exceptions:
 //!
 //! - A claim with GPUs ignores the CPUs of allocations without GPUs. So these cannot keep GPUs
-//!   idle, and the CPUs are overcommitted instead.
+//!   idle, and the CPUs are overcommitted instead. A head without GPUs in turn ignores the CPUs
+//!   that such claims have taken from its reservation (see `placement/backfill.rs`).
 //! - GPUs with unified memory have none of their own, so a share of them also takes host memory.
 //!
 //! # Example

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 
 use crate::limits::QUEUE_MAX;
-use crate::make::{self, Ask as _, ORIGIN};
+use crate::make::{self, Ask as _, GIB, ORIGIN};
 use crate::*;
 
 pub const SECOND: u64 = 1000;
@@ -15,7 +15,15 @@ pub const MINUTE: u64 = 60 * SECOND;
 pub const HOUR: u64 = 60 * MINUTE;
 pub const DAY: u64 = 24 * HOUR;
 
-/// Equal machines, whose GPUs have 80 GiB.
+pub const GPU_BYTES: u64 = 80 * GIB;
+pub const CPUS_PER_GPU: u32 = 8;
+pub const MEMORY_GIB_PER_GPU: u64 = 64;
+/// The port that jobs request by number. The range of each machine has 200, and ends with it.
+pub const NAMED_PORT: u16 = 29500;
+/// The selectors for the machines with even and with odd indexes.
+pub const RACKS: [&str; 2] = ["rack=0", "rack=1"];
+
+/// Equal machines in two racks.
 pub struct Lab {
     pub state: State,
     pub now: u64,
@@ -31,11 +39,16 @@ pub struct Lab {
 pub struct Job {
     pub owner: &'static str,
     pub ranks: u32,
-    /// The GPUs of each rank.
+    /// The GPUs of each rank, which may be 0. The other resources are for each rank too.
     pub gpus: u32,
     pub share: GpuShare,
+    pub cpus: u32,
+    pub memory_gib: u64,
+    pub ports: Option<Ports>,
     /// The index of the only machine that the job accepts.
     pub machine: Option<u32>,
+    /// The selector of a job that names no machine.
+    pub selector: &'static str,
     pub run_time: u64,
     pub kind: Kind,
     pub options: RequestOptions,
@@ -71,7 +84,11 @@ impl Job {
             ranks: 1,
             gpus,
             share: GpuShare::Exclusive,
+            cpus: 0,
+            memory_gib: 0,
+            ports: None,
             machine: None,
+            selector: "",
             run_time,
             kind: Kind::Batch,
             options: RequestOptions::default(),
@@ -87,15 +104,25 @@ pub fn job_id(name: &InstanceName) -> usize {
 
 impl Lab {
     pub fn new(machines: u32, gpus: u32) -> Lab {
+        Lab::at_level(FEATURE_LEVEL, machines, gpus)
+    }
+
+    pub fn at_level(feature_level: u32, machines: u32, gpus: u32) -> Lab {
         let mut lab = Lab {
-            state: State::default(),
+            state: State::at_level(feature_level),
             now: 0,
             jobs: Vec::new(),
             running: BTreeMap::new(),
             restarts: BTreeSet::new(),
         };
         for i in 0..machines {
-            let spec = make::machine(&[(gpus as usize, "A100", 80)]);
+            let spec = WorkerSpec {
+                cpus: gpus * CPUS_PER_GPU,
+                memory_bytes: u64::from(gpus) * MEMORY_GIB_PER_GPU * GIB,
+                ranges: make::ranges(&[("service", NAMED_PORT - 199, NAMED_PORT)]),
+                labels: make::labels(&[("rack", &(i % 2).to_string())]),
+                ..make::machine(&[(gpus as usize, "A100", GPU_BYTES / GIB)])
+            };
             lab.apply(&ORIGIN, &make::register(&format!("w{i}"), spec));
         }
         let quota = Quota { max_waiting: Some(QUEUE_MAX as u64), ..Quota::default() };
@@ -120,13 +147,20 @@ impl Lab {
     fn claim(&self, id: usize, rank: u32) -> Claim {
         let job = self.jobs[id].job;
         let name = format!("{id}-{rank}-{}", self.state.revision);
-        let claim = match job.machine {
+        let mut claim = match job.machine {
             Some(machine) => make::claim(&name, &format!("w{machine}")),
-            None => make::claim(&name, "any").select("", Policy::Binpack),
+            None => make::claim(&name, "any").select(job.selector, Policy::Binpack),
         };
+        if job.gpus > 0 {
+            claim = claim.gpus(GpuChoice::Count(job.gpus, job.share));
+        }
+        if let Some(ports) = job.ports {
+            claim = claim.ask(None, ports);
+        }
+
         let has_slot = matches!(job.kind, Kind::Replica { .. });
         let slot = has_slot.then(|| make::instance(&id.to_string()));
-        Claim { slot, ..claim.gpus(GpuChoice::Count(job.gpus, job.share)) }
+        Claim { slot, cpus: job.cpus, ..claim.memory_gib(job.memory_gib) }
     }
 
     /// The positions of the idle GPUs among those of all machines.

@@ -409,15 +409,19 @@ fn long_scan_of_one_account_does_not_refuse_another_that_waits() {
 fn holders_of_others_do_not_keep_a_head_from_reserving() {
     let ((mut state, _), ann) = (with_holders(3000), origin_of("unix:ann"));
     let lease = LeaseId(apply(&mut state, &ann, &grant_lease(10_000)).0.revision.0);
-    let blockers = [claim("blocker", "w").specific(3500), claim("runs", "w").gpu_gib(1, 12)];
+    let blocker = claim("blocker", "w").specific(3500);
     let small = claim("small", "w").gpu_gib(1, 12);
-    apply(&mut state, &ORIGIN, &allocate(&blockers)).0.outcome.unwrap();
+    apply(&mut state, &ORIGIN, &allocate(&[blocker])).0.outcome.unwrap();
     apply(&mut state, &ORIGIN, &allocate(&[small])).0.outcome.unwrap();
     let costly = claim("costly", "w").specific(3500).count(1);
     for head in [costly, claim("big", "w").gpus_alone(1)] {
         apply(&mut state, &ann, &submit(&[head], waiting(lease))).0.outcome.unwrap();
         settle(&mut state, &ORIGIN);
     }
+    apply(&mut state, &ORIGIN, &allocate(&[claim("passes", "w").gpu_gib(1, 12)]))
+        .0
+        .outcome
+        .unwrap();
     apply_entry(&mut state, &[("fleet", force_now("small", ""))]);
     assert!(!state.needs_dispatch() && state.reserved_gpus(&worker("w")).count() == 1);
 }

@@ -193,12 +193,6 @@ impl Request {
         self.claims.iter().map(needs).eq(other.claims.iter().map(needs))
     }
 
-    /// Whether the request has GPUs or CPUs. Unlike ports, these are costly to keep idle in a
-    /// reservation.
-    pub(crate) fn computes(&self) -> bool {
-        self.claims.iter().any(|claim| claim.gpus.is_some() || claim.cpus > 0)
-    }
-
     /// Returns a copy without the fields that only a head has: its status, standing and turn.
     pub(crate) fn behind_head(&self) -> Request {
         Request {

@@ -62,19 +62,21 @@ impl State {
         match (head.reservation(), head.standing) {
             (Some(_), standing @ Standing::Reserved(_)) => standing,
             (Some(_), _) => Standing::Reserved(Revision(self.revision.0 + 1)),
-            _ if self.is_passed_over(head) => Standing::PassedOver,
+            _ if self.passed_over_in(head) == Millis(0) => Standing::PassedOver,
             _ => self.standing_of_new(&head.owner, &head.claims, head.preemptible),
         }
     }
 
-    fn is_passed_over(&self, head: &Request) -> bool {
-        let waited = self.clock.now.since(head.turn_clock);
-
+    /// The time until a head counts as passed over, and goes first whatever its owner holds.
+    pub(super) fn passed_over_in(&self, head: &Request) -> Millis {
         // An owner with jobs of weeks must not gain a GPU each day, so the head also waits for the
         // job of the last turn. That job may be a server, so this at most doubles the head's wait.
-        let is_served = self.indexes.gpu_jobs.contains_key(&head.turn);
-        let waited_before_turn = head.turn_clock.since(head.arrived_clock);
-        waited >= PASSED_OVER_DELAY && (!is_served || waited >= waited_before_turn)
+        let delay = if self.indexes.gpu_jobs.contains_key(&head.turn) {
+            PASSED_OVER_DELAY.max(head.turn_clock.since(head.arrived_clock))
+        } else {
+            PASSED_OVER_DELAY
+        };
+        Millis(delay.0.saturating_sub(self.clock.now.since(head.turn_clock).0))
     }
 
     /// The other owners who have just started a job on these workers ahead of the head, and are

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use super::dispatch::HEAD_WORK;
+use crate::levels::ALL_RESOURCES_LEVEL;
 use crate::limits::LINES_MAX;
 use crate::placement::budget::{Budget, LOOKUP_STEPS};
 use crate::rules::change::Change;
@@ -22,9 +23,15 @@ use crate::values::request::{OrderKey, Request};
 impl Change<'_> {
     /// Raises the horizons of the heads that could use the resources of a job that has ended.
     pub(crate) fn record_end(&mut self, held: &Allocation) {
+        // Most allocations have only some free ports, for which no head waits.
+        let names_ports =
+            held.claim.names_ports() && self.state.feature_level >= ALL_RESOURCES_LEVEL;
+        if held.claim.has_only_ports() && !names_ports {
+            return;
+        }
         // The program of an overdue allocation may have ended long before. One entry can end
         // thousands of allocations, and then only the first ones count.
-        if held.claim.has_only_ports() || held.overdue || self.work >= self.dispatch_work_max {
+        if held.overdue || self.work >= self.dispatch_work_max {
             return;
         }
 
@@ -89,7 +96,7 @@ fn first_heads(state: &State, worker: &WorkerName) -> BTreeSet<OrderKey> {
 /// Whether the head needs a horizon, and competes for a resource of this allocation.
 fn could_wait_for(state: &State, head: &Request, held: &Allocation, budget: &mut Budget) -> bool {
     let Some(worker) = state.worker(&held.worker) else { return false };
-    if head.preemptible || !head.computes() {
+    if head.preemptible || !state.has_horizon(head) {
         return false;
     }
 

@@ -2,8 +2,8 @@
 //!
 //! A head reserves only if a later request could otherwise take a resource that it can use. For
 //! example, a head that needs two GPUs reserves when the first one becomes free. A head that needs
-//! one GPU just takes it. Only a head that was passed over reserves in any case. Heads with
-//! reservations go first on all workers, so an endless series of them could otherwise starve it.
+//! one GPU just takes it. A head that was passed over reserves in any case. Heads with reservations
+//! go first on all workers, so an endless series of them could otherwise starve it.
 //!
 //! A head reserves only behind holders that are expected to end: see `placement/backfill.rs`.
 //!
@@ -16,6 +16,7 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 
+use crate::levels::ALL_RESOURCES_LEVEL;
 use crate::limits::{
     LINES_MAX, PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR,
 };
@@ -96,7 +97,7 @@ impl State {
         budget: &mut Budget,
     ) -> bool {
         budget.add_overhead(self.obstacle_steps(head));
-        if head.computes()
+        if self.has_horizon(head)
             && !head.has_victims()
             && !self.obstacles(head, |held| !self.may_wait_for(head, held)).is_empty()
         {
@@ -139,10 +140,13 @@ impl State {
     /// Whether the head has waited for longer than its horizon, and than the head of another owner.
     /// That head's reservation then does not keep it from being the first. Otherwise two owners
     /// whose reservations overlap in time could keep a large request from ever reserving.
+    ///
+    /// A reservation of only ports can wait for a service forever, so it is outwaited in any case.
     fn has_outwaited(&self, head: &Request, other: &Request) -> bool {
-        other.owner != head.owner
+        let is_later = other.owner != head.owner && other.turn > head.turn;
+        let may_be_endless = !self.has_horizon(other) && self.feature_level >= ALL_RESOURCES_LEVEL;
+        (is_later || may_be_endless)
             && other.priority == head.priority
-            && other.turn > head.turn
             && self.clock.now.since(head.turn_clock) >= self.horizon(head).age()
     }
 
@@ -199,6 +203,12 @@ impl Change<'_> {
             return;
         }
 
+        // On other workers, other holders count as having taken CPUs from the reservation.
+        let has_moved = head.reservation().is_some_and(|old| old.places != places);
+        if has_moved && !head.wants_gpus() && self.state.feature_level >= ALL_RESOURCES_LEVEL {
+            self.state.queue.scans.schedule_head(head.order_key());
+        }
+
         let reservation = Reservation { places, has_victims: false };
         self.set_status(head, Status::Reserved(Arc::new(reservation)));
         for rival in own_rivals.iter() {
@@ -253,13 +263,13 @@ fn find(
     let search = QueueSearch::of(state, head);
     let order_key = head.order_key();
     // A second search for a better place is worthwhile only once the head has waited.
-    let is_selective = head.computes() && state.clock.now > head.arrived_clock;
+    let is_selective = state.has_horizon(head) && state.clock.now > head.arrived_clock;
     let is_moving = head.reservation().is_some();
     let is_well_placed = || state.obstacles(head, |held| !state.is_typical(head, held)).is_empty();
     if is_moving && (!is_selective || is_well_placed()) {
         return None;
     }
-    let is_starving = head.standing == Standing::PassedOver && head.computes();
+    let is_starving = is_starving(state, head);
     if !is_starving && !head.claims.iter().any(|claim| could_lose(search, claim, budget)) {
         return None;
     }
@@ -350,18 +360,40 @@ fn has_yet_to_reserve(
     places: &[Place],
     budget: &mut Budget,
 ) -> bool {
+    // A starving request has had a reason, so it may be one that does not fit beside the services.
+    if state.feature_level >= ALL_RESOURCES_LEVEL && is_starving(state, request) {
+        return false;
+    }
+
     let search = QueueSearch::of(state, request);
     state.can_use(request, places, budget)
         && !request.claims.iter().any(|claim| could_lose(search, claim, budget))
+}
+
+/// Whether the head reserves even if it has nothing to lose.
+fn is_starving(state: &State, head: &Request) -> bool {
+    head.standing == Standing::PassedOver && state.has_horizon(head)
 }
 
 /// Whether a later request could now take something that the claim competes for.
 fn could_lose(search: QueueSearch<'_>, claim: &Claim, budget: &mut Budget) -> bool {
     let names = candidates_for(search.state, claim, Order::MostFree, budget);
     let mut workers = names.take(PLACEMENT_CANDIDATES_MAX).filter_map(|w| search.state.worker(w));
-    claim.names_ports()
+    if search.state.feature_level < ALL_RESOURCES_LEVEL {
+        return claim.names_ports()
+            || workers.any(|worker| {
+                budget.spend(LOOKUP_STEPS);
+                claim.placement.accepts(worker) && search.has_something_for(claim, worker, budget)
+            });
+    }
+
+    // An amount need not be free when this head is served: claims with GPUs take CPUs regardless,
+    // and CPUs and memory can become free alternately.
+    let is_counted = claim.gpus.is_none() && !claim.has_only_ports();
+    is_counted
+        || claim.names_ports()
         || workers.any(|worker| {
             budget.spend(LOOKUP_STEPS);
-            claim.placement.accepts(worker) && search.has_something_for(claim, worker, budget)
+            claim.placement.accepts(worker) && search.could_lose_on(claim, worker, budget)
         })
 }

@@ -20,9 +20,10 @@ use crate::values::claim::{Claim, GpuChoice};
 use crate::values::counted_resources::Counted;
 use crate::values::formatting::after_colon;
 use crate::values::names::{InstanceName, Millis, WorkerName};
+use crate::values::owner::Owner;
 use crate::values::place::Place;
 use crate::values::quota::Excess;
-use crate::values::request::{OrderKey, Request, Standing};
+use crate::values::request::{OrderKey, Request, Standing, Status};
 use crate::values::vacancy::Vacancy;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,6 +34,13 @@ pub enum WaitReason {
     /// The request waits for these busy resources, which it has reserved or would reserve. It
     /// starts earlier if it fits elsewhere.
     Resources(Vec<Busy>),
+    /// Like `Resources`, but an owner with fewer GPUs can get them first.
+    Yields {
+        busy: Vec<Busy>,
+        to: Owner,
+        /// The time until the request goes first, whatever its owner holds.
+        first_in: Millis,
+    },
     /// The resources that the request needs are reserved for this other request.
     Reserved {
         head: Arc<Request>,
@@ -164,8 +172,46 @@ impl State {
                 WaitReason::Reserved { head: ahead.clone(), backfill: None, is_lent: false }
             }
             _ if busy.is_empty() => WaitReason::Turn,
-            _ => WaitReason::Resources(busy),
+            _ => match self.owner_with_fewer_gpus(&request, &places, &busy) {
+                Some(to) => {
+                    WaitReason::Yields { busy, to, first_in: self.passed_over_in(&request) }
+                }
+                None => WaitReason::Resources(busy),
+            },
         }
+    }
+
+    /// Finds another owner who waits for these places, and is on fewer GPUs than the head's owner.
+    /// The end of a job in the way counts, because the order at that moment decides.
+    fn owner_with_fewer_gpus(
+        &self,
+        head: &Request,
+        places: &[Place],
+        busy: &[Busy],
+    ) -> Option<Owner> {
+        let Standing::Holds(own @ 1..) = head.standing else { return None };
+        let has_fewer = |other: &Request| {
+            let Standing::Holds(held) = other.standing else { return false };
+            let holders = busy.iter().flat_map(|busy| &busy.holders);
+            let jobs = holders.filter(|held| held.owner == other.owner);
+            let freed = jobs.map(|held| held.gpus.len() as u64).fold(0, u64::max);
+            held.saturating_sub(freed) < own
+        };
+
+        let first = OrderKey { preemptible: head.preemptible, ..OrderKey::first_of(head.priority) };
+        let heads = self.queue.heads.range(first..).take(PLACEMENT_CANDIDATES_MAX);
+        let heads = heads.map(|order_key| self.queue.get(order_key.arrived));
+        let mut rivals = heads
+            .take_while(|other| {
+                (other.priority, other.preemptible) == (head.priority, head.preemptible)
+            })
+            .filter(|other| other.owner != head.owner && other.status == Status::Waiting);
+        let rival = rivals.find(|other| {
+            other.wants_gpus()
+                && has_fewer(other)
+                && self.can_use(other, places, &mut Budget::default())
+        });
+        rival.map(|rival| rival.owner.clone())
     }
 
     /// Explains why a request would not fit even if all holders had ended.
@@ -348,14 +394,13 @@ impl WaitReason {
                 format!("waits for the end of {}, which it replaces", held.name())
             }
             WaitReason::Quota(excess) => excess.to_string(),
-            WaitReason::Resources(all) => {
-                let shown = all
-                    .iter()
-                    .take(HOLDERS_SHOWN)
-                    .map(|busy| busy.describe(now) + &busy.elsewhere());
-                let more = if all.len() > HOLDERS_SHOWN { "; and for more" } else { "" };
-                format!("waits for {}{more}", shown.format("; and for "))
-            }
+            WaitReason::Resources(busy) => waits_for(busy, now),
+            WaitReason::Yields { busy, to, first_in } => format!(
+                "{}; owners with fewer GPUs, such as {}, can pass it until it goes first in {}",
+                waits_for(busy, now),
+                to.short(),
+                age(first_in.0)
+            ),
             WaitReason::Reserved { head, backfill, is_lent } => {
                 let time = backfill.map(|time| format!("--time {}m", time.0 / 60_000));
                 let flags =
@@ -389,6 +434,12 @@ impl WaitReason {
             WaitReason::Turn => "fits, and is about to be granted".into(),
         }
     }
+}
+
+fn waits_for(all: &[Busy], now: Millis) -> String {
+    let shown = all.iter().take(HOLDERS_SHOWN).map(|busy| busy.describe(now) + &busy.elsewhere());
+    let more = if all.len() > HOLDERS_SHOWN { "; and for more" } else { "" };
+    format!("waits for {}{more}", shown.format("; and for "))
 }
 
 fn with_phase(worker: &Worker) -> String {

@@ -3,9 +3,11 @@
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
-use crate::lab::{DAY, HOUR, Job, Kind, MINUTE, SECOND};
-use crate::make::GIB;
-use crate::{GpuShare, Millis};
+use crate::lab::{
+    CPUS_PER_GPU, DAY, HOUR, Job, Kind, MEMORY_GIB_PER_GPU, MINUTE, NAMED_PORT, RACKS, SECOND,
+};
+use crate::make::{self, GIB};
+use crate::{GpuShare, Millis, Ports};
 
 const OWNERS: [&str; 4] = ["ann", "cy", "dee", "eve"];
 const LONGEST_JOBS: [u64; 8] =
@@ -84,17 +86,18 @@ impl Plan {
         };
 
         let longest = any_of(rng, &LONGEST_JOBS);
-        plan.add_streams(rng, longest);
+        let mix = Mix { gpus: plan.gpus, percent: any_of(rng, &[0, 30, 60, 100]) };
+        plan.add_streams(rng, mix, longest);
         for _ in 0..rng.random_range(0..=4) {
             let run_time = longest / any_of(rng, &[1, 1, 2, 5]);
-            plan.add_streams(rng, run_time);
+            plan.add_streams(rng, mix, run_time);
         }
         for _ in 0..any_of(rng, &[0, 0, 1, 2, plan.machines]) {
-            plan.add_service(rng, longest);
+            plan.add_service(rng, mix, longest);
         }
 
         let ranks = rng.random_range(1..=plan.machines);
-        let large = Job { ranks, ..Job::new("bob", plan.gpus, longest) };
+        let large = Job { ranks, gpus: plan.gpus, ..mix.apply(rng, Job::new("bob", 1, longest)) };
         plan.arrivals.push((rng.random_range(0..3 * longest), large));
         plan.arrivals.sort_by_key(|(time, _)| std::cmp::Reverse(*time));
 
@@ -111,8 +114,9 @@ impl Plan {
     }
 
     /// Adds a backlog, a chain, or one chain on each machine.
-    fn add_streams(&mut self, rng: &mut StdRng, run_time: u64) {
+    fn add_streams(&mut self, rng: &mut StdRng, mix: Mix, run_time: u64) {
         let job = self.any_job(rng, run_time);
+        let job = mix.apply(rng, job);
         let run_times = RunTimes::generate(rng);
         let (supply, machines) = match rng.random_range(0..6) {
             0 | 1 if job.ranks == 1 => (Supply::Chain, (0..self.machines).map(Some).collect()),
@@ -132,7 +136,11 @@ impl Plan {
             any_of(rng, &[None, None, Some(run_time), Some(3 * run_time)]).map(Millis);
 
         let gpus = rng.random_range(1..=self.gpus);
-        let ranks = rng.random_range(1..=self.machines);
+        if self.machines > 1 && rng.random_ratio(1, 4) {
+            job.selector = any_of(rng, &RACKS);
+        }
+        let machines = if job.selector.is_empty() { self.machines } else { self.machines / 2 };
+        let ranks = rng.random_range(1..=machines);
         match rng.random_range(0..7) {
             0 => Job { share: GpuShare::MemoryBytes(any_of(rng, &[24, 36, 50]) * GIB), ..job },
             1 => Job { gpus, ..job },
@@ -144,14 +152,57 @@ impl Plan {
     }
 
     /// Adds a service. A replica crashes more often than jobs end, or less often. Cy also has jobs.
-    fn add_service(&mut self, rng: &mut StdRng, longest_job: u64) {
+    fn add_service(&mut self, rng: &mut StdRng, mix: Mix, longest_job: u64) {
         let uptime = longest_job * any_of(rng, &[1, 3, 7, 1000]) / 4;
         let replica = Kind::Replica { downtime: rng.random_range(0..30 * SECOND) };
+        let share = |gib| GpuShare::MemoryBytes(gib * GIB);
         let service = Job {
             kind: any_of(rng, &[replica, replica, Kind::Server]),
             machine: Some(rng.random_range(0..self.machines)),
+            share: any_of(rng, &[GpuShare::Exclusive, GpuShare::Exclusive, share(4), share(40)]),
             ..Job::new(any_of(rng, &["serving", "cy"]), 1, uptime)
         };
+        let mut service = mix.apply(rng, service);
+        // A slot does not keep its ports, so a job could take a named one during a restart.
+        if matches!(service.ports, Some(Ports::Specific(..))) {
+            service.kind = Kind::Server;
+        }
         self.arrivals.push((rng.random_range(0..4 * longest_job), service));
+    }
+}
+
+/// The resources besides GPUs that the jobs of a lab request.
+#[derive(Clone, Copy)]
+struct Mix {
+    /// The GPUs of each machine, which determine its other resources.
+    gpus: u32,
+    /// The part of the jobs that request such resources.
+    percent: u32,
+}
+
+impl Mix {
+    /// May add CPUs, host memory and ports to a job. Half of these jobs then have no GPUs.
+    fn apply(self, rng: &mut StdRng, job: Job) -> Job {
+        if !rng.random_ratio(self.percent, 100) {
+            return job;
+        }
+
+        // The amounts range from an eighth of a machine to all of it.
+        let eighths = [1, 1, 2, 3, 4, 6, 8];
+        let cpus = self.gpus * CPUS_PER_GPU * any_of(rng, &eighths) / 8;
+        let memory_gib = u64::from(self.gpus * any_of(rng, &eighths)) * MEMORY_GIB_PER_GPU / 8;
+        let named = Some(Ports::Specific(make::port(NAMED_PORT), 1));
+        let unnamed = [Ports::Count(2), Ports::Contiguous(2)].map(Some);
+        let ports = any_of(rng, &[None, None, unnamed[0], unnamed[1], named]);
+
+        match rng.random_range(0..8) {
+            0 => Job { ports, ..job },
+            1 | 2 => Job { cpus, ports, ..job },
+            3 => Job { cpus, memory_gib, ports, ..job },
+            4 => Job { gpus: 0, cpus, ports, ..job },
+            5 => Job { gpus: 0, cpus, memory_gib, ports, ..job },
+            6 => Job { gpus: 0, memory_gib, ports, ..job },
+            _ => Job { gpus: 0, ranks: 1, ports: named, ..job },
+        }
     }
 }

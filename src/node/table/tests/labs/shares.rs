@@ -5,8 +5,10 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::plan::{RunTimes, any_of};
-use super::{in_each_lab, seeds};
-use crate::lab::{DAY, HOUR, Job, Lab, MINUTE};
+use super::{feature_level, in_each_lab, seeds};
+use crate::lab::{CPUS_PER_GPU, DAY, HOUR, Job, Kind, Lab, MEMORY_GIB_PER_GPU, MINUTE};
+use crate::make::GIB;
+use crate::{FEATURE_LEVEL, GpuShare, Ports};
 
 /// A contest lasts for this many lengths of the longer job.
 const ROUNDS: u64 = 12;
@@ -21,10 +23,20 @@ struct Contest {
 
 impl Contest {
     /// Generates jobs of equal size. Those of the first owner are up to 12 times as long.
-    fn generate(rng: &mut StdRng, ranks: u32, gpus: u32) -> Contest {
+    fn generate(rng: &mut StdRng, ranks: u32, gpus: u32, share: GpuShare) -> Contest {
         let long = any_of(rng, &[20 * MINUTE, 3 * HOUR, 12 * HOUR, DAY, DAY]);
         let short = long / any_of(rng, &[1, 2, 5, 12]);
-        let job = |owner, run_time| Job { ranks, ..Job::new(owner, gpus, run_time) };
+        let cpus = gpus * any_of(rng, &[0, 6, CPUS_PER_GPU]);
+        let memory_gib = u64::from(gpus) * any_of(rng, &[0, MEMORY_GIB_PER_GPU]);
+        let ports = any_of(rng, &[None, Some(Ports::Count(1))]);
+        let job = |owner, run_time| Job {
+            ranks,
+            share,
+            cpus,
+            memory_gib,
+            ports,
+            ..Job::new(owner, gpus, run_time)
+        };
         Contest {
             jobs: [job("alice", long), job("bob", short)],
             run_times: RunTimes::generate(rng),
@@ -61,19 +73,31 @@ impl Contest {
     }
 }
 
+/// Starts a server of a third owner on 4 GiB of a GPU.
+fn with_notebook(mut lab: Lab) -> Lab {
+    let share = GpuShare::MemoryBytes(4 * GIB);
+    lab.submit(Job { share, kind: Kind::Server, ..Job::new("cy", 1, DAY) });
+    lab
+}
+
 #[test]
 fn each_owner_gets_a_third_if_four_jobs_fit() {
     let shares = in_each_lab(seeds(), |seed| {
         let rng = &mut StdRng::seed_from_u64(seed);
         let fitting = rng.random_range(4..=8);
-        let (lab, ranks, gpus) = match rng.random_range(0..5) {
-            0 => (Lab::new(1, fitting), 1, 1),
-            1 => (Lab::new(1, 2 * fitting), 1, 2),
-            2 => (Lab::new(fitting, 4), 1, 4),
-            3 => (Lab::new(fitting, 2), 2, 1),
-            _ => (Lab::new(2 * fitting, 2), 2, 2),
+        let lab = |machines, gpus| Lab::at_level(feature_level(), machines, gpus);
+        let (whole, part) = (GpuShare::Exclusive, GpuShare::MemoryBytes(50 * GIB));
+        let (lab, ranks, gpus, share) = match rng.random_range(0..8) {
+            0 => (lab(1, fitting), 1, 1, whole),
+            1 => (lab(1, 2 * fitting), 1, 2, whole),
+            2 => (lab(fitting, 4), 1, 4, whole),
+            3 => (lab(fitting, 2), 2, 1, whole),
+            4 => (lab(2 * fitting, 2), 2, 2, whole),
+            5 => (with_notebook(lab(1, fitting + 1)), 1, 1, whole),
+            6 => (with_notebook(lab(1, 2 * fitting + 1)), 1, 2, whole),
+            _ => (with_notebook(lab(1, fitting)), 1, 1, part),
         };
-        Contest::generate(rng, ranks, gpus).smaller_share(lab, fitting * ranks * gpus, rng)
+        Contest::generate(rng, ranks, gpus, share).smaller_share(lab, fitting * ranks * gpus, rng)
     });
     println!("the smallest share is {} %", shares.into_iter().fold(100, u64::min));
 }
@@ -84,8 +108,8 @@ fn owners_take_turns_if_one_job_fits() {
         let rng = &mut StdRng::seed_from_u64(seed);
         let machines = rng.random_range(1..=3);
         let gpus = rng.random_range(3..=4);
-        let contest = Contest::generate(rng, machines, gpus);
-        let mut lab = Lab::new(machines, 4);
+        let contest = Contest::generate(rng, machines, gpus, GpuShare::Exclusive);
+        let mut lab = Lab::at_level(feature_level(), machines, 4);
         contest.run(&mut lab, rng, ROUNDS);
 
         // Alice's second job was waiting before Bob came.
@@ -107,4 +131,17 @@ fn each_owner_gets_a_third_beside_jobs_of_weeks_or_for_the_whole_machine() {
         let contest = Contest { jobs, run_times: RunTimes::Similar, backlog: 8 };
         contest.smaller_share(Lab::new(1, 4), 4, &mut StdRng::seed_from_u64(1)).unwrap();
     }
+}
+
+#[test]
+fn each_owner_gets_a_third_beside_a_notebook() {
+    let jobs = [Job::new("alice", 1, DAY), Job::new("bob", 1, 2 * HOUR)];
+    let contest = Contest { jobs, run_times: RunTimes::Similar, backlog: 8 };
+    let smaller_share = |feature_level| {
+        let lab = with_notebook(Lab::at_level(feature_level, 1, 8));
+        contest.smaller_share(lab, 7, &mut StdRng::seed_from_u64(1))
+    };
+
+    smaller_share(FEATURE_LEVEL).unwrap();
+    smaller_share(10).unwrap_err();
 }

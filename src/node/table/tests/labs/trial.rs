@@ -6,6 +6,7 @@ use itertools::Itertools as _;
 use rand::rngs::StdRng;
 
 use super::plan::{Plan, Supply};
+use super::room::Room;
 use crate::lab::{DAY, HOUR, Job, Kind, Lab, MINUTE, job_id};
 use crate::make::{self, ORIGIN};
 use crate::{Allocation, Millis, Owner, Quota, Request, Standing, Status, check_invariants};
@@ -35,8 +36,8 @@ struct Wait {
 }
 
 impl Trial {
-    pub fn new(plan: Plan, rng: StdRng) -> Trial {
-        let mut lab = Lab::new(plan.machines, plan.gpus);
+    pub fn new(feature_level: u32, plan: Plan, rng: StdRng) -> Trial {
+        let mut lab = Lab::at_level(feature_level, plan.machines, plan.gpus);
         let quota = Quota { gpus: plan.quota_of_ann, ..Quota::default() };
         lab.apply(&ORIGIN, &make::set_quota(Some("ann"), quota));
 
@@ -169,21 +170,31 @@ impl Trial {
             gpus.collect::<BTreeSet<_>>().len()
         };
 
-        let named = head.claims[0].placement.worker();
+        let accepts = |name| head.claims[0].placement.accepts(self.lab.state.worker(name).unwrap());
         new.iter().any(|held| {
-            named.is_none_or(|worker| *worker == held.worker)
-                && gpus_before(&held.owner) < gpus_before(&head.owner)
+            accepts(&held.worker) && gpus_before(&held.owner) < gpus_before(&head.owner)
         })
     }
 
-    /// Checks that no reservation waits for a service that is too old at this time.
+    /// Checks that no reservation of more than ports waits for services that are too old at this
+    /// time.
     fn check_services(&self, time: u64) -> Result<(), String> {
-        for held in self.services().filter(|held| time > self.blocks_until(held)) {
-            if let Some(name) = self.lab.state.heads_waiting_for(held).map(Request::name).next() {
-                return Err(format!("{name} keeps GPUs idle behind the service {}", held.name()));
+        let old = self.services().filter(|held| time > self.blocks_until(held)).collect_vec();
+        for room in self.rooms_beside(&old) {
+            for head in self.lab.heads().filter(|head| !head.claims[0].has_only_ports()) {
+                let here = head.reserved_on(&room.worker.name).map(|(claim, at)| (&**claim, at));
+                if !room.has_places(&here.collect_vec()) {
+                    let (id, worker) = (job_id(head.name()), &room.worker.name);
+                    let job = self.lab.jobs[id].job;
+                    return Err(format!("job {id} reserves behind a service on {worker}: {job:?}"));
+                }
             }
         }
         Ok(())
+    }
+
+    fn rooms_beside<'a>(&'a self, services: &[&'a Allocation]) -> Vec<Room<'a>> {
+        self.lab.state.workers_after(None).map(|worker| Room::beside(services, worker)).collect()
     }
 
     /// The time until which a service may keep reserved GPUs idle. It counts from the first start,
@@ -202,19 +213,10 @@ impl Trial {
 
     /// The heads that fit beside the services, in the order of the queue.
     fn possible_heads(&self) -> impl Iterator<Item = &Request> {
-        let mut gpus_left = vec![self.plan.gpus; self.plan.machines as usize];
-        for held in self.services() {
-            let service = self.lab.jobs[job_id(held.name())].job;
-            gpus_left[service.machine.expect("a service names its machine") as usize] -= 1;
-        }
-
+        let rooms = self.rooms_beside(&self.services().collect_vec());
         self.lab.heads().filter(move |head| {
-            let job = self.lab.jobs[job_id(head.name())].job;
-            let ranks = match job.machine {
-                Some(machine) => gpus_left[machine as usize] / job.gpus,
-                None => gpus_left.iter().map(|left| left / job.gpus).sum(),
-            };
-            ranks >= job.ranks
+            let ranks: u64 = rooms.iter().map(|room| room.ranks_of(&head.claims[0])).sum();
+            ranks >= head.claims.len() as u64
         })
     }
 }
