@@ -1,7 +1,7 @@
 //! Finds GPU memory that stays in use while the GPU passes from one holder to the next.
 //!
 //! The leader quarantines a free GPU that is full. But while jobs wait, a GPU is never free, and
-//! the holder of a whole GPU may use all its memory. So one job after the other would fail there
+//! the memory passes for that of its current holder. So one job after the other would fail there
 //! (field failure skypilot-9463):
 //!
 //! ```text
@@ -11,13 +11,17 @@
 //! none    22 GiB                          nothing: the leader's own rule keeps the quarantine
 //! ```
 //!
-//! One sample proves nothing, because a driver may not attribute all memory to its process. An
-//! agent that cannot see all processes reports no such fault. A wrong result stops no program: the
-//! holder keeps the GPU, and the quarantine ends once the memory is free.
+//! One sample proves nothing, because a driver may not attribute all memory to its process. So on a
+//! shared GPU, the memory may belong to a neighbour that was there before it, as far as that
+//! neighbour's share has room for it.
+//!
+//! An agent that cannot see all processes reports no such fault. A wrong result stops no program:
+//! the holders keep the GPU, and the quarantine ends once the memory is free.
 
 use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
+use portwarden_probes::gpus::GpuSeen;
 use portwarden_probes::{GpuUsers, Seen};
 use portwarden_proto::v1;
 use portwarden_table::GPU_OVERHEAD_BYTES;
@@ -44,7 +48,8 @@ impl LeftoverMemory {
         for &v1::GpuSpec { index, ref uuid, .. } in &spec.gpus {
             let Some(gpu) = look.find(index, uuid) else { continue };
             let holders = view.holders_of(index).collect_vec();
-            let bytes = GpuUsers::new(seen, gpu, &holders).unexplained_bytes(&holders);
+            let users = GpuUsers::new(seen, gpu, &holders);
+            let bytes = users.unexplained_bytes(&holders);
             let before = self.0.remove(&index);
             let Some(bytes) = bytes.filter(|bytes| *bytes > GPU_OVERHEAD_BYTES) else { continue };
 
@@ -52,9 +57,12 @@ impl LeftoverMemory {
             let leftover = unchanged.unwrap_or(Leftover { bytes, revision: view.revision });
             self.0.insert(index, leftover);
 
-            let is_inherited = holders.iter().any(|held| {
-                held.first_token > leftover.revision && held.gpus.iter().all(|gpu| gpu.exclusive)
-            });
+            let (heirs, neighbours): (Vec<&v1::Allocation>, Vec<_>) =
+                holders.iter().partition(|held| held.first_token > leftover.revision);
+            let room: u64 =
+                neighbours.iter().map(|held| unused_bytes(held, index, gpu, &users)).sum();
+            let overhead = GPU_OVERHEAD_BYTES * holders.len() as u64;
+            let is_inherited = !heirs.is_empty() && bytes > room + overhead;
             if is_inherited && faults.iter().all(|fault| fault.index != index) {
                 let reason = format!(
                     "{} MiB were in use before its holder started; end the process that has \
@@ -67,10 +75,19 @@ impl LeftoverMemory {
     }
 }
 
+/// The part of a holder's grant on this GPU that its listed processes do not use.
+fn unused_bytes(held: &v1::Allocation, index: u32, gpu: &GpuSeen, users: &GpuUsers<'_>) -> u64 {
+    let own = users.owned.iter().filter(|(_, name)| *name == held.name);
+    let used: u64 = own.map(|(pid, _)| gpu.processes[pid]).sum();
+    let grant = held.gpus.iter().find(|grant| grant.index == index);
+    grant.map_or(0, |grant| grant.memory_bytes).saturating_sub(used)
+}
+
 #[cfg(test)]
 mod tests {
-    use portwarden_probes::gpus::{GpuSeen, Look};
+    use portwarden_probes::gpus::Look;
     use portwarden_probes::{GpuProgram, Process};
+    use portwarden_proto::v1::liveness::Handle;
 
     use super::*;
 
@@ -92,32 +109,52 @@ mod tests {
         }
     }
 
-    fn held_by(token: u64) -> WorkerView {
+    fn whole(token: u64) -> v1::Allocation {
         let process = Some(v1::Process { pid: 50, start_ticks: RUN_START });
-        let held = v1::Allocation {
+        v1::Allocation {
+            name: format!("job-{token}"),
             first_token: token,
             gpus: vec![v1::Gpu { exclusive: true, ..Default::default() }],
             runner: Some(v1::Runner { process, ..Default::default() }),
             ..Default::default()
-        };
+        }
+    }
+
+    fn share(token: u64, gib: u64) -> v1::Allocation {
+        let gpus = vec![v1::Gpu { memory_bytes: gib << 30, ..Default::default() }];
+        v1::Allocation { gpus, ..whole(token) }
+    }
+
+    fn held_by(holders: &[v1::Allocation]) -> WorkerView {
         let spec = v1::WorkerSpec { gpus: vec![Default::default()], ..Default::default() };
+        let allocations = holders.iter().map(|held| (held.name.clone(), held.clone().into()));
         WorkerView {
-            revision: token,
+            revision: holders.iter().map(|held| held.first_token).max().unwrap(),
             worker: Some(v1::Worker { spec: Some(spec), ..Default::default() }),
-            allocations: [("job".to_string(), held.into())].into(),
+            allocations: allocations.collect(),
             ..Default::default()
         }
+    }
+
+    fn has_fault(leftovers: &mut LeftoverMemory, holders: &[v1::Allocation], seen: &Seen) -> bool {
+        let mut faults = Vec::new();
+        leftovers.count(&mut faults, &held_by(holders), seen);
+        !faults.is_empty()
     }
 
     /// Returns the positions of the samples with a fault. Each has the token of the GPU's holder.
     fn faulty(samples: &[(u64, &Seen)]) -> Vec<usize> {
         let mut leftovers = LeftoverMemory::default();
-        let has_fault = |(token, seen): &(u64, &Seen)| {
-            let mut faults = Vec::new();
-            leftovers.count(&mut faults, &held_by(*token), seen);
-            !faults.is_empty()
-        };
-        samples.iter().positions(has_fault).collect()
+        let is_faulty =
+            |(token, seen): &(u64, &Seen)| has_fault(&mut leftovers, &[whole(*token)], seen);
+        samples.iter().positions(is_faulty).collect()
+    }
+
+    /// Whether the GPU has a fault once its holders have changed, and its memory has not.
+    fn is_faulty_after(before: &[v1::Allocation], after: &[v1::Allocation], seen: &Seen) -> bool {
+        let mut leftovers = LeftoverMemory::default();
+        assert!(!has_fault(&mut leftovers, before, seen), "one sample proves nothing");
+        has_fault(&mut leftovers, after, seen)
     }
 
     #[test]
@@ -148,5 +185,35 @@ mod tests {
 
         let grows_anew = [(1, &using(22, &[])), (2, &using(8, &[])), (2, &using(22, &[]))];
         assert_eq!(faulty(&grows_anew), [0_usize; 0]);
+    }
+
+    #[test]
+    fn memory_that_outlives_a_share_is_a_fault() {
+        assert!(is_faulty_after(&[share(1, 22)], &[share(2, 22)], &using(22, &[])));
+    }
+
+    #[test]
+    fn neighbour_explains_only_as_much_as_its_share_has_room_for() {
+        let process = v1::Process { pid: YOUNGER, start_ticks: YOUNGER.into() };
+        let liveness =
+            v1::Liveness { handle: Some(Handle::Process(process)), ..Default::default() };
+
+        for (case, gib, seen, expected) in [
+            ("its listed process", 22, using(22, &[(YOUNGER, 22)]), false),
+            ("unlisted memory within its share", 22, using(22, &[]), false),
+            ("a part of each kind", 22, using(22, &[(YOUNGER, 10)]), false),
+            ("unlisted memory beyond its share", 4, using(22, &[]), true),
+            ("unlisted memory beside its full share", 22, using(44, &[(YOUNGER, 22)]), true),
+        ] {
+            let neighbour = v1::Allocation { liveness: Some(liveness.clone()), ..share(1, gib) };
+            let (before, after) = ([neighbour.clone(), share(2, 22)], [neighbour, share(3, 22)]);
+            assert_eq!(is_faulty_after(&before, &after, &seen), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn unlisted_contexts_of_several_shares_are_no_fault() {
+        let [before, after] = [[1, 2], [3, 4]].map(|tokens| tokens.map(|token| share(token, 8)));
+        assert!(!is_faulty_after(&before, &after, &using(2, &[])));
     }
 }
