@@ -1,5 +1,5 @@
 //! Measures what a long queue costs the table: 100 000 requests of 1000 owners wait for 10 000
-//! workers.
+//! workers. A second table shows the cost of requests that have waited for a day.
 //!
 //! `cargo bench --bench queue` prints the times. They include neither the log nor the network, so a
 //! server slows down by less. `cargo test --bench queue` runs with a hundredth of the size.
@@ -10,14 +10,15 @@ use std::time::Instant;
 
 use portwarden_table::make::{self, Ask as _, ORIGIN};
 use portwarden_table::{
-    Allocation, Claim, Command, EntryBudget, Event, LeaseId, Origin, Policy, RequestOptions, State,
-    WorkerSpec,
+    Allocation, Claim, Command, Event, LeaseId, Millis, Origin, Policy, RequestOptions, State,
+    WorkerSpec, apply, settle,
 };
 
 const WORKERS: usize = 10_000;
 const WAITING: usize = 100_000;
 const OWNERS: usize = 1000;
 const ROUNDS: usize = 50_000;
+const HOUR_MS: u64 = 3_600_000;
 
 #[derive(Clone)]
 struct Fleet {
@@ -33,16 +34,16 @@ struct Fleet {
 
 impl Fleet {
     /// Each worker has four GPUs. They are T4s on every tenth worker, and A100s on the others.
-    fn new(scale: usize, sizes: &'static [u32]) -> Fleet {
+    fn new(workers: usize, owners: usize, sizes: &'static [u32]) -> Fleet {
         let (state, running) = (State::default(), VecDeque::new());
         let mut fleet = Fleet { state, owners: Vec::new(), running, sizes, names: 0 };
-        for i in 0..WORKERS / scale {
+        for i in 0..workers {
             let gpus = if i % 10 == 0 { (4, "T4", 16) } else { (4, "A100", 80) };
             let ranges = make::ranges(&[("service", 40000, 40999)]);
             let spec = WorkerSpec { ranges, ..make::machine(&[gpus]) };
             fleet.apply(&ORIGIN, &make::register(&format!("w{i}"), spec));
         }
-        for i in 0..OWNERS / scale {
+        for i in 0..owners {
             let origin = make::origin_of(&format!("owner{i}"));
             fleet.apply(&origin, &make::grant_lease(10_000));
             fleet.owners.push((origin, make::waiting(LeaseId(fleet.state.revision.0))));
@@ -50,12 +51,11 @@ impl Fleet {
         fleet
     }
 
-    /// Applies a command as a node does, and returns the allocations that it leads to.
+    /// Applies a command, serves the queue, and returns the new allocations.
     fn apply(&mut self, origin: &Origin, command: &Command) -> Vec<Arc<Allocation>> {
-        let mut budget = EntryBudget::default();
-        let (applied, events) = budget.apply(&mut self.state, origin, command);
+        let (applied, events) = apply(&mut self.state, origin, command);
         applied.outcome.expect("the command is not refused");
-        let later = std::iter::from_fn(|| budget.dispatch(&mut self.state, origin));
+        let later = settle(&mut self.state, origin).into_iter();
         let events = events.into_iter().chain(later.flat_map(|(_, events)| events));
         events
             .filter_map(|e| if let Event::Allocated(held) = e { Some(held) } else { None })
@@ -88,8 +88,19 @@ impl Fleet {
     /// Submits a job, and ends the oldest one.
     fn job(&mut self) {
         self.submit();
+        self.end_oldest();
+    }
+
+    fn end_oldest(&mut self) {
         let oldest = self.running.pop_front().expect("a job runs");
         self.finish(&oldest);
+    }
+
+    fn advance(&mut self, elapsed_ms: u64) {
+        let until = self.state.clock().now.0 + elapsed_ms;
+        while self.state.clock().now.0 < until {
+            self.apply(&ORIGIN, &make::tick(&self.state, until - self.state.clock().now.0));
+        }
     }
 
     fn port(&mut self) {
@@ -123,13 +134,19 @@ impl Fleet {
 
 fn main() {
     let scale = if std::env::args().any(|arg| arg == "--bench") { 1 } else { 100 };
+    compare_with_no_queue(scale);
+    println!();
+    compare_with_a_fresh_queue(scale);
+}
+
+fn compare_with_no_queue(scale: usize) {
     let compare = |what: &str, without: &Fleet, with: &Fleet, round: fn(&mut Fleet)| {
         let [without, with] = [without, with].map(|fleet| fleet.time(ROUNDS / scale / 5, round));
         println!("| {what} | {without:.1} µs | {with:.1} µs | {:.0} % |", 100.0 * without / with);
     };
     println!("| allocations | without a queue | with a queue | rate |\n|---|---|---|---|");
     for (jobs, sizes) in [("1 GPU", &[1][..]), ("1, 2 and 4 GPUs", &[1, 2, 4])] {
-        let empty = Fleet::new(scale, sizes);
+        let empty = Fleet::new(WORKERS / scale, OWNERS / scale, sizes);
         let mut fleet = empty.clone();
         let mut full = fleet.clone();
         while fleet.state.queue_len() == 0 {
@@ -147,5 +164,25 @@ fn main() {
             &fleet,
             Fleet::job,
         );
+    }
+}
+
+/// 1000 requests of 250 owners wait for 256 A100s. Each owner has another time limit, so no two
+/// lines have the same shape. After a day, all of them count as passed over.
+fn compare_with_a_fresh_queue(scale: usize) {
+    println!("| the end of a job | in a fresh queue | after a day | factor |\n|---|---|---|---|");
+    for (jobs, sizes) in [("1 GPU", &[1][..]), ("1, 2 and 4 GPUs", &[1, 2, 4])] {
+        let mut fresh = Fleet::new(72, 250 / scale, sizes);
+        for (minutes, (_, options)) in (0..).zip(&mut fresh.owners) {
+            options.time = Some(Millis(48 * HOUR_MS + minutes * 60_000));
+        }
+        while fresh.state.queue_len() < 1000 / scale {
+            fresh.submit();
+        }
+        let mut old = fresh.clone();
+        old.advance(25 * HOUR_MS);
+
+        let [fresh, old] = [fresh, old].map(|fleet| fleet.time(10, Fleet::end_oldest));
+        println!("| jobs for {jobs} | {fresh:.0} µs | {old:.0} µs | {:.1} |", old / fresh);
     }
 }

@@ -17,6 +17,9 @@ pub(crate) const PUBLISHED_ADDRESS_LEVEL: u32 = 11;
 pub const FOR_GOOD_LEVEL: u32 = 11;
 /// From this level on, the queue is scanned at once if a lingering allocation gets a holder again.
 pub(crate) const RETURNED_HOLDER_LEVEL: u32 = 11;
+/// From this level on, the queue skips the parts of a search that cannot change its result. That
+/// needs a level, because all nodes must count the same work.
+pub(crate) const PRUNED_SEARCH_LEVEL: u32 = 11;
 /// From this level on, the policy `Spread` counts the servers of a service.
 pub(crate) const SPREAD_LEVEL: u32 = 11;
 /// From this level on, the claim and the quota of a restart give its time limit, and a slot keeps

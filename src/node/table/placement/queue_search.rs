@@ -21,7 +21,7 @@ use super::spread::{self, Spread};
 use super::worker_copies::{Names, candidates_for, have_ports, place_among, suitable, usable_gpus};
 use crate::command::refusal::Refusal;
 use crate::command::shortage::Shortage;
-use crate::levels::ALL_RESOURCES_LEVEL;
+use crate::levels::{ALL_RESOURCES_LEVEL, PRUNED_SEARCH_LEVEL};
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::state::State;
 use crate::state::worker::{Gpu, Worker, WorkerPhase};
@@ -133,12 +133,17 @@ impl<'a> QueueSearch<'a> {
         worker: &WorkerName,
         budget: &mut Budget,
     ) -> Vec<&'a Arc<Request>> {
+        self.earlier_on(worker).filter(|head| !self.may_borrow_from(head, budget)).collect()
+    }
+
+    /// The earlier heads with reservations on this worker, including those that lend them.
+    fn earlier_on(self, worker: &WorkerName) -> impl Iterator<Item = &'a Arc<Request>> + use<'a> {
         let QueueSearch { state, order_key, .. } = self;
         let is_ignored = planted::is(Bug::ReservationIgnored)
             || order_key.preemptible && planted::is(Bug::VictimsPlaceIsLent);
-        let ahead = state.queue.reserved_on.values(worker.clone()).take_while(|r| *r < order_key);
-        let heads = ahead.map(|head| state.queue.get(head.arrived));
-        heads.filter(|head| !is_ignored && !self.may_borrow_from(head, budget)).collect()
+        let all = state.queue.reserved_on.values(worker.clone());
+        let earlier = all.take_while(move |head| !is_ignored && *head < order_key);
+        earlier.map(|head| state.queue.get(head.arrived))
     }
 
     /// Whether the head lends its reserved resources to this request. That can depend on all
@@ -186,6 +191,25 @@ impl<'a> QueueSearch<'a> {
     /// resources that are reserved for restarts or for earlier heads are marked as held. So are the
     /// ports that other workers have at the same address.
     pub fn view<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
+        self.view_until(worker, |_| false, budget)
+    }
+
+    /// Like [`QueueSearch::view`], but only to find out what fits now. If all claims need GPUs, it
+    /// skips the remaining reservations once no GPU has room. Hundreds of passed-over heads can
+    /// have reserved the same GPU, and each of them would otherwise examine all earlier ones.
+    fn view_to_fit<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
+        let may_skip = self.state.feature_level >= PRUNED_SEARCH_LEVEL
+            && self.claims.iter().all(|claim| claim.gpus.is_some());
+        let is_full = |view: &Worker| !view.gpus.iter().any(|gpu| view.has_room_on(gpu));
+        self.view_until(worker, |view| may_skip && is_full(view), budget)
+    }
+
+    fn view_until<'w>(
+        self,
+        worker: &'w Worker,
+        is_enough: impl Fn(&Worker) -> bool,
+        budget: &mut Budget,
+    ) -> Cow<'w, Worker> {
         // A preemptible request may use reserved ports. If it also had kept ones, it could starve
         // every head.
         let mut view = if self.order_key.preemptible {
@@ -208,7 +232,13 @@ impl<'a> QueueSearch<'a> {
             budget.add_overhead(holding_steps(&[], &vacancy.ended.gpus));
             view.to_mut().set_aside(vacancy);
         }
-        for head in self.ahead_on(&worker.name, budget) {
+        for head in self.earlier_on(&worker.name) {
+            if is_enough(&view) {
+                break;
+            }
+            if self.may_borrow_from(head, budget) {
+                continue;
+            }
             for (claim, place) in head.reserved_on(&worker.name) {
                 budget.spend(COPY_STEPS + place.ports.len() as u64);
                 view.to_mut().withhold(claim, place);
@@ -260,7 +290,7 @@ impl<'a> QueueSearch<'a> {
         worker: &Worker,
         budget: &mut Budget,
     ) -> bool {
-        let view = self.view(worker, budget);
+        let view = self.view_to_fit(worker, budget);
         let has_room = match &claim.gpus {
             Some(_) => usable_gpus(&view, claim, budget).iter().any(|gpu| view.has_room_on(gpu)),
             None if claim.is_only_counted() => {
@@ -282,7 +312,7 @@ impl<'a> QueueSearch<'a> {
             return self.has_something_for(claim, worker, budget);
         };
 
-        let view = self.view(worker, budget);
+        let view = self.view_to_fit(worker, budget);
         let is_at_stake = |gpu: &Gpu| {
             let wanted = match &request.which {
                 GpuChoice::Count(_, share) => *share,
@@ -352,7 +382,7 @@ impl<'a> QueueSearch<'a> {
             let names = first.into_iter().chain(with_room).chain(others);
             Box::new(spread::reorder(spread, claim, names, budget))
         };
-        let view = |worker, budget: &mut _| self.view(worker, budget);
+        let view = |worker, budget: &mut _| self.view_to_fit(worker, budget);
         let workers = suitable(self.state, self.claims, names, view, budget).ok()?;
         let views = workers.iter().map(|worker| self.view(worker, budget).into_owned()).collect();
         place_among(self.state, views, self.claims, spread, budget).ok()
@@ -365,7 +395,7 @@ impl<'a> QueueSearch<'a> {
         if worker.phase != WorkerPhase::Ready || !claim.placement.accepts(worker) {
             return None;
         }
-        let view = self.view(worker, budget).into_owned();
+        let view = self.view_to_fit(worker, budget).into_owned();
         place_among(self.state, vec![view], self.claims, None, budget).ok()
     }
 

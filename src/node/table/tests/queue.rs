@@ -117,6 +117,28 @@ fn work_of_a_grant_does_not_depend_on_the_length_of_the_queue() {
     assert_eq!(work(10), work(3000));
 }
 
+/// The heads wait behind jobs that have run for a day, so they all reserve the GPU of the first
+/// young job. A head must not examine the reservations of all earlier ones.
+#[test]
+fn work_of_a_grant_is_linear_in_the_passed_over_heads() {
+    const HEADS: u64 = 100;
+    let (mut state, options) = full_fleet(32);
+    for i in 0..HEADS {
+        let options = RequestOptions { time: Some(Millis(200_000_000 + i)), ..options };
+        run(&mut state, &format!("o{i}"), submit(&job(&format!("j{i}"), 1), options)).unwrap();
+    }
+    let day = tick(&state, 25 * 3_600_000);
+    run(&mut state, "admin", day).unwrap();
+    run(&mut state, "admin", force_now("held0", "")).unwrap();
+
+    for number in 1..32 {
+        let mut budget = EntryBudget::default();
+        budget.apply(&mut state, &ORIGIN, &force_now(&format!("held{number}"), ""));
+        while budget.dispatch(&mut state, &ORIGIN).is_some() {}
+        assert!(budget.work() < 30 * HEADS, "end {number} costs {} units", budget.work());
+    }
+}
+
 /// Each request has a shape of its own, and only the last one accepts the new worker.
 #[test]
 fn leader_continues_what_exceeds_the_budget_of_an_entry() {

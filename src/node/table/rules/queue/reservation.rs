@@ -16,7 +16,7 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 
-use crate::levels::ALL_RESOURCES_LEVEL;
+use crate::levels::{ALL_RESOURCES_LEVEL, PRUNED_SEARCH_LEVEL};
 use crate::limits::{
     LINES_MAX, PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR,
 };
@@ -27,7 +27,7 @@ use crate::placement::worker_copies::{candidates_for, usable_gpus};
 use crate::rules::change::Change;
 use crate::state::State;
 use crate::state::port_pool::PortUnavailable;
-use crate::state::queue::{ResourceKind, named_workers};
+use crate::state::queue::{NamedWorker, ResourceKind, named_workers};
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::Allocation;
 use crate::values::claim::{Claim, Ports};
@@ -286,6 +286,15 @@ fn find(
         return None;
     }
 
+    // The head would jump ahead of such a rival at any place. So if hundreds of equal heads were
+    // passed over, only the first one searches.
+    if !is_moving && state.feature_level >= PRUNED_SEARCH_LEVEL {
+        let mut earlier = waiting_before(state, head, named_workers(&head.claims));
+        if head.wants_gpus() && earlier.any(|other| is_equal_rival(other, head)) {
+            return None;
+        }
+    }
+
     // Places with only typical holders come first. A reservation moves only to these.
     let names = |claim, budget: &mut _| search.all_candidates(claim, budget);
     let clear = |order_key, budget: &mut _| {
@@ -335,22 +344,32 @@ fn find(
 /// - Another owner's head has the same needs, but a shorter horizon. The owner with the most GPUs
 ///   waits longest, so its horizon would otherwise gain it even more.
 fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mut Budget) -> bool {
-    let order_key = head.order_key();
     let named = places.iter().map(|place| Some(place.worker.clone())).chain([None]);
-    let earlier = named.flat_map(|named| {
-        let firsts = state.queue.first_of_shape.values((ResourceKind::Gpus, named));
-        firsts.take_while(|other| *other < order_key).take(LINES_MAX)
-    });
-    let mut waiting = earlier
-        .map(|other| state.queue.get(other.arrived))
-        .filter(|other| other.priority == head.priority && other.status == Status::Waiting);
-
     head.wants_gpus()
-        && waiting.any(|other| {
-            let is_rival = other.owner != head.owner;
-            (is_rival && other.has_same_needs(head))
-                || has_yet_to_reserve(state, other, places, budget)
+        && waiting_before(state, head, named).any(|other| {
+            is_equal_rival(other, head) || has_yet_to_reserve(state, other, places, budget)
         })
+}
+
+/// The earlier heads of the same priority that wait for GPUs of these workers without a
+/// reservation. Only the first head of each shape is included.
+fn waiting_before<'a>(
+    state: &'a State,
+    head: &'a Request,
+    workers: impl IntoIterator<Item = NamedWorker>,
+) -> impl Iterator<Item = &'a Arc<Request>> {
+    let order_key = head.order_key();
+    let earlier = workers.into_iter().flat_map(move |named| {
+        let firsts = state.queue.first_of_shape.values((ResourceKind::Gpus, named));
+        firsts.take_while(move |other| *other < order_key).take(LINES_MAX)
+    });
+    earlier
+        .map(|other| state.queue.get(other.arrived))
+        .filter(|other| other.priority == head.priority && other.status == Status::Waiting)
+}
+
+fn is_equal_rival(request: &Request, head: &Request) -> bool {
+    request.owner != head.owner && request.has_same_needs(head)
 }
 
 /// Whether the request could use these places, but has had no reason to reserve.
