@@ -254,7 +254,7 @@ def reconcile(pw: Client, service: Service, memory: Memory, lease: int) -> None:
             is_foreign = not request.labels.get("version", "").isdecimal()
             if is_foreign or service.wants(request):
                 raise Wait(f"number {request.position} in the queue: {request.reason}")
-            pw.stop(request, "surplus or outdated")
+            pw.stop(request, "surplus or outdated", for_good=request.slot not in service.slots)
 
     empty = set(service.slots) - {held.slot for held in found if held.fills_slot}
     for slot in empty - {request.slot for request in requests}:

@@ -5800,7 +5800,7 @@ components:
           description: Unlist ignores it.
         forGood:
           type: boolean
-          description: As in ReleaseRequest, whoever releases the allocation later. Unlist ignores it, and so does the stop of a waiting request.
+          description: As in ReleaseRequest, whoever releases the allocation later. It also works for a waiting request. Unlist ignores it.
     StopRequest.Kind:
       enum:
       - INSTANCE

@@ -79,10 +79,10 @@ class Fleet:
         return [WaitingRequest(slot=claim.slot, labels=dict(claim.labels)) for claim in claims]
 
     def stop(self, target: Allocation | WaitingRequest, _: str, for_good: bool = False) -> None:
+        assert for_good == (target.slot not in self.service.slots)
         if isinstance(target, WaitingRequest):
             del self.waiting[target.slot]
         else:
-            assert for_good == (target.slot not in self.service.slots)
             self.stopped.append(self.servers.pop(target.name))
 
     def ensure(self, claim: Claim, wait_lease: int | None = None, priority: int = 0) -> None:

@@ -20,6 +20,7 @@
 //!   comes from somebody else.
 //! - The token limits the command to the place of that allocation. A late copy cannot end the place
 //!   of a successor.
+//! - A stop for good of a waiting request ends the places that its owner has for its slots.
 //! - An ended allocation is in no list, so an operator has no token. Callers who may force a
 //!   release can omit it, and can name the slot instead of the allocation.
 //!
@@ -38,6 +39,7 @@ use crate::levels::FOR_GOOD_LEVEL;
 use crate::values::allocation::Allocation;
 use crate::values::lifecycle::StopCause;
 use crate::values::names::{InstanceName, Token};
+use crate::values::request::Request;
 use crate::values::vacancy::Vacancy;
 
 impl Change<'_> {
@@ -66,7 +68,31 @@ impl Change<'_> {
             return Ok(Outcome::VacancyEnded);
         }
         self.rule_out_restart(name, token);
-        self.stop(name, token, reason, kind)
+
+        let waiting = self.state.request(name).cloned();
+        let outcome = self.stop(name, token, reason, kind)?;
+        if let (Outcome::Cancelled, Some(request)) = (&outcome, waiting) {
+            self.give_up_places_of(&request);
+        }
+        Ok(outcome)
+    }
+
+    /// Ends the places of a request's slots, also if their previous servers still drain.
+    fn give_up_places_of(&mut self, request: &Request) {
+        let token = Some(request.token());
+        for slot in request.slots() {
+            let slot = (request.owner.clone(), slot.clone());
+            if let Some(old) = self.state.outgoing(&slot).cloned()
+                && self.may_end_place(&old, token)
+            {
+                self.rule_out_restart(old.name(), old.token);
+            }
+            if let Some(vacancy) = self.state.vacancies.get(&slot).cloned()
+                && self.may_end_place(&vacancy.ended, token)
+            {
+                self.give_up(vec![vacancy]);
+            }
+        }
     }
 
     /// Applies a release for which there is no allocation.
@@ -89,7 +115,7 @@ impl Change<'_> {
         let cause = if kind == StopKind::Evict { StopCause::Evicted } else { StopCause::Requested };
         let mut found = self.find_vacancies(name, given(token));
         found.retain(|vacancy| {
-            self.may_end_vacancy(vacancy, given(token))
+            self.may_end_place(&vacancy.ended, given(token))
                 && self.is_own_stop(&vacancy.ended, cause) == Some(false)
         });
 
@@ -115,7 +141,7 @@ impl Change<'_> {
     ) -> Result<bool, Refusal> {
         let found = self.find_vacancies(name, token).into_iter();
         let (allowed, others): (Vec<_>, Vec<_>) =
-            found.partition(|vacancy| self.may_end_vacancy(vacancy, token));
+            found.partition(|vacancy| self.may_end_place(&vacancy.ended, token));
 
         if let ([], [vacancy, ..]) = (&allowed[..], &others[..]) {
             let what = format!(
@@ -144,13 +170,12 @@ impl Change<'_> {
 
     /// Whether the caller could have stopped the allocation. Without a token, it must be able to
     /// force a release.
-    fn may_end_vacancy(&self, vacancy: &Vacancy, token: Option<Token>) -> bool {
+    fn may_end_place(&self, held: &Allocation, token: Option<Token>) -> bool {
         let Some(caller) = self.caller else { return true };
-        let ended = &vacancy.ended;
         (token.is_some() || self.is_by_operator() || caller.is_user())
-            && caller.scope.has_name(ended.name().as_str())
-            && caller.scope.has_worker(ended.worker.as_str())
-            && may_change(caller, ended.grant.by.as_ref())
+            && caller.scope.has_name(held.name().as_str())
+            && caller.scope.has_worker(held.worker.as_str())
+            && may_change(caller, held.grant.by.as_ref())
     }
 
     /// Ends these vacancies. Returns false if there are none.

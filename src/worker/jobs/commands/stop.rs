@@ -119,7 +119,8 @@ impl Targets {
         }
 
         // The waiting requests leave first, so that they do not get what the others release.
-        let (dequeued, granted) = dequeue(client, &self.waiting, reason, kind_for).await?;
+        let (dequeued, granted) =
+            dequeue(client, &self.waiting, reason, for_good, kind_for).await?;
         for submission in &mut self.submitted {
             self.held.extend(submission.settle(client).await?);
         }
@@ -199,14 +200,17 @@ async fn dequeue(
     client: &Client,
     requests: &[v1::WaitingRequest],
     reason: &str,
+    for_good: bool,
     kind_for: impl Fn(Option<&str>) -> Kind,
 ) -> Result<(Vec<String>, Vec<v1::Allocation>), ClientError> {
     let (mut removed, mut granted) = (Vec::new(), Vec::new());
     // Remove the requests from the back. If the first one left first, the next would be granted its
     // reserved GPUs.
     for request in requests.iter().rev() {
-        let kind = kind_for(request.array());
-        match client.stop_as(kind, request.name(), request.ticket, reason).await {
+        let (name, token) = (request.name().into(), request.ticket);
+        let kind = kind_for(request.array()).into();
+        let stop = v1::StopRequest { name, token, reason: reason.into(), kind, for_good };
+        match client.stop_with(stop).await {
             Ok(_) => removed.extend(request.names.iter().cloned()),
             Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => {
                 granted.extend(allocations_of(client, request).await?);
