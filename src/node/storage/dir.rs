@@ -100,6 +100,14 @@ impl DataDir {
     ///
     /// Opening the directory reports all other errors.
     pub fn check_format(path: &Path) -> Result<(), StoreError> {
+        match DataDir::require_format(path) {
+            Err(StoreError::Locked { .. } | StoreError::Exposed { .. }) => Ok(()),
+            checked => checked,
+        }
+    }
+
+    /// Like [`DataDir::check_format`], but also fails if the directory cannot be inspected now.
+    fn require_format(path: &Path) -> Result<(), StoreError> {
         if path.join(REPLACED_IDENTITY).exists() {
             return Err(StoreError::Replaced { path: path.into() });
         }
@@ -138,7 +146,7 @@ impl DataDir {
         lock: fn(&Path) -> Result<File, StoreError>,
     ) -> Result<DataDir, StoreError> {
         // Taking the lock already writes to the directory.
-        DataDir::check_format(path)?;
+        DataDir::require_format(path)?;
 
         secure_dir(path)?;
         sync_parent(path)?;
@@ -464,21 +472,7 @@ pub(super) fn sync_parent(path: &Path) -> Result<(), StoreError> {
 /// releases the lock when the process ends.
 pub(super) fn take_lock(path: &Path) -> Result<File, StoreError> {
     let mut file = open_or_create(path).map_err(StoreError::io(path, "cannot be opened"))?;
-    match file.try_lock() {
-        Ok(()) => {}
-        Err(TryLockError::WouldBlock) => {
-            let mut holder = String::new();
-            let read = file.read_to_string(&mut holder);
-            let holder = match (read, holder.trim()) {
-                (Ok(_), pid) if !pid.is_empty() => pid.to_string(),
-                _ => "(unknown)".into(),
-            };
-            return Err(StoreError::Locked { path: path.to_path_buf(), holder });
-        }
-        Err(TryLockError::Error(error)) => {
-            return Err(StoreError::io(path, "cannot be locked")(error));
-        }
-    }
+    try_lock(&file, path)?;
 
     // Free the reserve before the first write, but only after the directory is locked.
     if let Some(dir) = path.parent() {
@@ -492,6 +486,23 @@ pub(super) fn take_lock(path: &Path) -> Result<File, StoreError> {
     };
     write(&mut file).map_err(StoreError::io(path, "cannot be written"))?;
     Ok(file)
+}
+
+/// Locks the open lock file at `path`. If another process has the lock, the error names it.
+pub(super) fn try_lock(mut file: &File, path: &Path) -> Result<(), StoreError> {
+    match file.try_lock() {
+        Ok(()) => Ok(()),
+        Err(TryLockError::WouldBlock) => {
+            let mut holder = String::new();
+            let read = file.read_to_string(&mut holder);
+            let holder = match (read, holder.trim()) {
+                (Ok(_), pid) if !pid.is_empty() => pid.to_string(),
+                _ => "(unknown)".into(),
+            };
+            Err(StoreError::Locked { path: path.to_path_buf(), holder })
+        }
+        Err(TryLockError::Error(error)) => Err(StoreError::io(path, "cannot be locked")(error)),
+    }
 }
 
 fn read_or_create_identity(path: &Path, node_id: u64) -> Result<IdentityFile, StoreError> {

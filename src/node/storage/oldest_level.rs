@@ -15,13 +15,14 @@
 //! as soon as it opens it. A refused directory must stay unchanged, so the inspection reads a
 //! temporary copy of the log.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
 use portwarden_table::{Command, FEATURE_LEVEL_MIN};
 
 use super::codec::{self, Payload};
+use super::dir::try_lock;
 use super::files::{DirLock, LOCK, replace_file};
 use super::succession::exists;
 use super::{
@@ -45,26 +46,16 @@ pub(super) fn record(dir: &Path, level: u32) -> Result<(), StoreError> {
     replace_file(dir, FILE, &format!("{level}\n"))
 }
 
-/// Fails, and leaves all files as they are, if a closed directory has data of a retired level.
+/// Fails, and leaves all files as they are, if a directory has data of a retired level. It also
+/// fails if the directory needs an inspection, and is exposed or locked.
 pub(super) fn check(dir: &Path) -> Result<(), StoreError> {
     if recorded(dir).is_some_and(|level| level >= FEATURE_LEVEL_MIN) {
         return Ok(());
     }
 
-    // The inspection writes a copy, so it needs a directory that this process could open. Otherwise
-    // opening it reports the other account that can change it, or the process that uses it.
-    match secure_dir(dir) {
-        Err(StoreError::Exposed { .. }) => return Ok(()),
-        secured => secured?,
-    }
-    let lock_path = dir.join(LOCK);
-    let _lock = match lock_without_writing(&lock_path) {
-        Ok(lock) => lock,
-        Err(TryLockError::WouldBlock) => return Ok(()),
-        Err(TryLockError::Error(error)) => {
-            return Err(StoreError::io(&lock_path, "cannot be locked")(error));
-        }
-    };
+    // The inspection writes a copy, so it needs a directory that this process could open.
+    secure_dir(dir)?;
+    let _lock = lock_without_writing(&dir.join(LOCK))?;
 
     match inspect(dir)? {
         Some(found) if found < FEATURE_LEVEL_MIN => {
@@ -76,13 +67,13 @@ pub(super) fn check(dir: &Path) -> Result<(), StoreError> {
 }
 
 /// Returns `None` if there is no lock file, as in a partial copy of a directory.
-fn lock_without_writing(path: &Path) -> Result<Option<DirLock>, TryLockError> {
+fn lock_without_writing(path: &Path) -> Result<Option<DirLock>, StoreError> {
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(TryLockError::Error(error)),
+        Err(error) => return Err(StoreError::io(path, "cannot be locked")(error)),
     };
-    file.try_lock()?;
+    try_lock(&file, path)?;
     Ok(Some(DirLock::new(file)))
 }
 
@@ -269,6 +260,15 @@ mod tests {
             assert!(is_retired, "{case}: {error}");
             assert!(files(temp.path()) == before, "{case}: a file has changed");
         }
+    }
+
+    /// The process that has the lock may exit just after the check, as during an upgrade.
+    #[test]
+    fn locked_directory_does_not_pass_uninspected() {
+        let temp = directory(3, &[], None);
+        let _lock = lock_without_writing(&temp.path().join(LOCK)).unwrap();
+
+        assert!(matches!(check(temp.path()), Err(StoreError::Locked { .. })));
     }
 
     #[test]
