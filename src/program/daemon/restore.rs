@@ -68,8 +68,7 @@ pub struct Created {
 impl NewCluster {
     /// Creates the cluster from a backup. Unless it `replaces` the old cluster, it is a rehearsal.
     /// Root continues as the owner of the directory.
-    pub fn restore(&self, file: &Path, replaces: bool) -> anyhow::Result<Created> {
-        let backup = read_backup(file)?;
+    pub fn restore(&self, backup: &Backup, replaces: bool) -> anyhow::Result<Created> {
         become_owner(&self.data_dir)?;
 
         let members = backup.file.head().membership.nodes.values();
@@ -140,14 +139,13 @@ impl NewCluster {
     }
 }
 
-pub(crate) fn read_backup(file: &Path) -> anyhow::Result<Backup> {
+pub fn read_backup(file: &Path) -> anyhow::Result<Backup> {
     Backup::read(file).map_err(|error| usage(error.to_string()))
 }
 
 /// Fails while a member in a backup may still run. Silence does not count, because it is normal for
 /// a machine that was lost.
-pub async fn check_cluster_is_down(file: &Path, tls: Option<ClientTls>) -> anyhow::Result<()> {
-    let backup = read_backup(file)?;
+pub async fn check_cluster_is_down(backup: &Backup, tls: Option<ClientTls>) -> anyhow::Result<()> {
     let members = probe_all(backup.file.head().membership.nodes.iter(), tls.as_ref()).await;
     let Some(alive) = describe_alive(&members) else { return Ok(()) };
 

@@ -33,6 +33,7 @@ use portwarden_probes::gpus::NoGpus;
 use portwarden_probes::probe::describe_owner;
 use portwarden_probes::{Host as _, Linux, boot_id};
 use portwarden_proto::v1;
+use portwarden_raft::Backup;
 use portwarden_storage::{DataDir, secure_dir};
 use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
@@ -130,17 +131,15 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
     }
 
     // A backup that is refused must leave no data directory behind.
-    if let Some(backup) = &options.restore {
-        read_backup(backup)?;
-    }
+    let backup = options.restore.as_deref().map(read_backup).transpose()?;
 
     options.enforcement.remember_hosts();
     let machine = Machine::new(settings, options, data_dir)?;
     let config_path =
         options.client_config.clone().or_else(|| paths::client_configs().into_iter().next());
     let config_path = config_path.unwrap_or_default();
-    match &options.restore {
-        Some(backup) => report(Event::Restored(restore(backup, options, &machine).await?))?,
+    match backup {
+        Some(backup) => report(Event::Restored(restore(&backup, options, &machine).await?))?,
         None => machine.check_earlier_cluster(&config_path)?,
     }
 
@@ -196,7 +195,7 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
 ///
 /// The start that follows creates a new CA, so no machine and no certificate of the old cluster has
 /// access.
-async fn restore(backup: &Path, options: &Options, machine: &Machine) -> anyhow::Result<Created> {
+async fn restore(backup: &Backup, options: &Options, machine: &Machine) -> anyhow::Result<Created> {
     // If the command is repeated, the members of the restored cluster answer. The error below fits
     // that case.
     if options.replace && !options.force && !DataDir::has_cluster(&machine.data_dir) {

@@ -13,7 +13,7 @@ use itertools::Itertools as _;
 use portwarden_client::{BackupError, BackupSummary};
 use portwarden_daemon::paths;
 use portwarden_daemon::restore::{
-    Created, NewCluster, ScheduledBackup, Summary, check_cluster_is_down,
+    Created, NewCluster, ScheduledBackup, Summary, check_cluster_is_down, read_backup,
 };
 use portwarden_proto::v1;
 use tempfile::NamedTempFile;
@@ -115,10 +115,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             output::print(globals.output, &summary, || text(&summary))
         }
         Args::Restore { file, cluster, replace, force } => {
+            let backup = read_backup(&file)?;
             if replace && !force {
-                check_cluster_is_down(&file, globals.tls()?).await?;
+                check_cluster_is_down(&backup, globals.tls()?).await?;
             }
-            print_created(&cluster, &cluster.restore(&file, replace)?, globals)
+            print_created(&cluster, &cluster.restore(&backup, replace)?, globals)
         }
     }
 }
