@@ -30,7 +30,7 @@ use crate::real::{self, Site};
 use crate::rig::certificates::TOKEN;
 use crate::rig::disk::Disk;
 use crate::rig::{NodeState, Options, Rig};
-use crate::upgrade::{self, ContendedWorker, Step};
+use crate::upgrade::{self, Situations, Step};
 use crate::verdicts::successes_needed;
 use crate::{leaders, mistakes, recovery, sick_nodes};
 
@@ -410,25 +410,28 @@ impl Run {
     async fn upgrade_under_faults(&mut self, old: &Path) -> Result<(), String> {
         upgrade::record_first_level(&self.rig).await?;
         let caller = admin_caller(self.recorder.clone(), &self.admin, &self.rig.endpoints(), 0);
-        let mut contended = ContendedWorker::create(caller).await?;
+        let mut situations = Situations::create(caller).await?;
 
-        for (stage, step) in (0..).zip(upgrade::steps(self.rig.nodes.len(), self.plan.seed)) {
-            match step {
-                Step::Upgrade(at) => {
-                    upgrade::restart_with(&mut self.rig, at, &self.plan.binary).await?
-                }
-                Step::Downgrade(at) => upgrade::restart_with(&mut self.rig, at, old).await?,
-                Step::RaiseLevel => upgrade::raise_level(&self.rig).await?,
-            }
-            self.inject_faults(stage).await?;
-
-            self.heal().await?;
-            upgrade::wait_until_compared(&self.rig).await?;
-            contended.check().await?;
+        let steps = upgrade::steps(self.rig.nodes.len(), self.plan.seed);
+        for (stage, step) in (0..).zip(&steps) {
+            let (at, binary) = match *step {
+                Step::Upgrade(at) => (at, self.plan.binary.as_path()),
+                Step::Downgrade(at) => (at, old),
+            };
+            upgrade::restart_with(&mut self.rig, at, binary).await?;
+            self.inject_faults_and_compare(stage).await?;
+            situations.check().await?;
         }
 
-        contended.restart_server().await?;
-        contended.finish().await?;
+        let situations = situations.raise_level(&self.rig).await?;
+        self.inject_faults_and_compare(steps.len() as u64).await?;
+        situations.finish().await?;
+        upgrade::wait_until_compared(&self.rig).await
+    }
+
+    async fn inject_faults_and_compare(&mut self, stage: u64) -> Result<(), String> {
+        self.inject_faults(stage).await?;
+        self.heal().await?;
         upgrade::wait_until_compared(&self.rig).await
     }
 

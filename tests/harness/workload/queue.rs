@@ -17,8 +17,8 @@ use crate::caller::{Caller, Ended};
 
 /// The callers that submit jobs. They have the role `scheduler`.
 pub const OWNERS: [&str; 3] = ["alice", "bob", "carol"];
-/// The operator neither stops nor updates a waiting request with this name.
-pub const UNDISTURBED_REQUEST: &str = "undisturbed";
+/// The operator neither stops nor updates a waiting request whose name begins with this.
+pub const UNDISTURBED_PREFIX: &str = "undisturbed-";
 /// The name of each worker, with the model and the number of its GPUs.
 const WORKERS: [(&str, &str, u32); 3] = [("q0", "A100", 2), ("q1", "A100", 2), ("q2", "V100", 1)];
 const GPU_BYTES: u64 = 4 << 30;
@@ -282,7 +282,7 @@ async fn operate(a: &mut Actor) {
             let Some(Response::ListQueue(queue)) = listed else { return };
             let Some(request) = queue.requests.choose(&mut a.rng) else { return };
             let (name, token) = (request.names[0].clone(), request.ticket);
-            if name == UNDISTURBED_REQUEST {
+            if name.starts_with(UNDISTURBED_PREFIX) {
                 return;
             }
             if a.rng.random() {

@@ -1,4 +1,5 @@
-//! Upgrades three busy machines of the baseline, with the steps of `docs/guides/upgrades.md`.
+//! Upgrades three busy machines of the baseline, with the steps of `docs/guides/upgrades.md`. The
+//! leader fails while the versions are mixed, and again after the rise of the feature level.
 
 use std::path::Path;
 use std::process::Command;
@@ -63,9 +64,46 @@ fn restart_with(machine: &mut Machine, program: &Path) {
     install(machine, program, "/run/bin/portwarden");
     machine.stop_up();
     machine.start_up("");
+    wait_until_healthy(machine);
+}
+
+fn wait_until_healthy(machine: &Machine) {
     wait_within(TIMEOUT, "healthy members", || {
         (machine.cli("root", "status --check --members").code() == 0).then_some(())
     });
+}
+
+/// Cuts the leader's machine off until the others have elected a successor, and then kills that
+/// one.
+fn inject_faults(machines: &mut [Machine; 3]) {
+    let [follower, _, leader] = followers_first(&machines[0]);
+    machines[leader].sh("root", "ip link set eth0 down").ok();
+    let successor = wait_within(TIMEOUT, "another leader", || {
+        let [.., successor] = followers_first(&machines[follower]);
+        (successor != leader).then_some(successor)
+    });
+    machines[leader].sh("root", "ip link set eth0 up").ok();
+    wait_until_healthy(&machines[leader]);
+
+    let machine = &mut machines[successor];
+    machine.sh("root", "kill -9 $(cat /tmp/root)").ok();
+    machine.up.take().expect("`up` runs").ended();
+    machine.start_up("");
+    wait_until_healthy(machine);
+}
+
+/// Checks that processes of the baseline still run a server, wait for a port, run a job, and
+/// schedule the waiting jobs.
+fn assert_baseline_is_busy(machines: &[Machine; 3]) {
+    let version = CliOutput::of(&["--version"], Command::new(baseline()).arg("--version")).stdout();
+    for pattern in ["[r]un web-", "[r]un next", "internal [e]xecute", "internal [s]chedule"] {
+        let list = format!("for pid in $(pgrep -f '{pattern}'); do /proc/$pid/exe --version; done");
+        let versions = machines.iter().map(|machine| machine.sh("root", &list).stdout()).join("");
+        assert!(versions.contains(&version), "{pattern} runs only as {versions:?}");
+    }
+
+    let queue = machines[0].output("root", "portwarden queue");
+    assert!(queue.contains("bob/next") && queue.contains("alice/sweep"), "{queue}");
 }
 
 /// The name, the uid and the ports of each allocation of bob, apart from those of the service.
@@ -178,9 +216,12 @@ fn baseline_servers_jobs_and_backups_survive_the_upgrade_of_their_machines() {
     // next one.
     let steps = [(follower, new), (follower, old), (follower, new), (other, new), (leader, new)];
     for (ended, (at, program)) in (1..).zip(steps) {
-        let machine = &mut machines[at];
-        restart_with(machine, program);
+        restart_with(&mut machines[at], program);
+        if at == other {
+            inject_faults(&mut machines);
+        }
 
+        let machine = &machines[at];
         let worker = format!("w{}", machine.number());
         let mut jobs = machine.jobs("alice", "sweep").into_iter();
         let last = jobs.rposition(|job| job["state"] == "running" && job["worker"] == worker);
@@ -192,10 +233,16 @@ fn baseline_servers_jobs_and_backups_survive_the_upgrade_of_their_machines() {
         assert_eq!(list_service(machine), service, "{}", scheduler.stdout());
     }
 
+    machines[0].cli("root", &format!("member set-feature-level {FEATURE_LEVEL}")).ok();
+    assert_baseline_is_busy(&machines);
+    inject_faults(&mut machines);
+    programs.iter_mut().for_each(Spawned::assert_running);
+    assert_eq!(list_servers(&machines[0]), servers);
+    assert_eq!(list_service(&machines[0]), service, "{}", scheduler.stdout());
+
     // At the new feature level, the old service still keeps its GPU through a crash, although jobs
     // wait.
     let first = &machines[0];
-    first.cli("root", &format!("member set-feature-level {FEATURE_LEVEL}")).ok();
     crash_server(&machines, &service[0]);
     assert_eq!(first.lines("alice", "starts").len(), JOB_GPUS + steps.len());
     scheduler.assert_running();
