@@ -24,7 +24,7 @@ jobs:
           - format dependencies lints client docs
           - tests slow
           - python console site demo
-          - libraries api interop
+          - libraries api protos interop
           - gpustack
           - kubernetes
           - packages
@@ -38,7 +38,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-          # The upgrade test builds the commit in tests/upgrade/baseline.
+          # The steps `protos` and `upgrade` need the commit in tests/upgrade/baseline.
           fetch-depth: 0
       - name: Install the toolchain of rust-toolchain.toml
         run: rustup toolchain install
