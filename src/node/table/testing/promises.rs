@@ -647,9 +647,15 @@ fn is_rival_ahead(other: &Request, head: &Request) -> bool {
 
 /// Whether the head leaves the next reservation to another owner, or has done so until that one
 /// left. The next scan of all heads then gives it a reservation.
+///
+/// With a kept place, it also defers to its own owner's earlier heads. They cannot use that place,
+/// and so have had no reason to reserve.
 fn defers(state: &State, head: &Request) -> bool {
+    let has_place = kept_for(state, head).next().is_some();
     let is_ahead = |other: &Arc<Request>| {
-        other.owner != head.owner && other.priority == head.priority && order(other) < order(head)
+        (other.owner != head.owner || has_place)
+            && other.priority == head.priority
+            && order(other) < order(head)
     };
     let has_reserved =
         |later: State| later.request(head.name()).is_some_and(|head| head.reservation().is_some());
