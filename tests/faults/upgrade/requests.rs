@@ -29,6 +29,8 @@ impl Waiter {
         mut request: v1::AllocateRequest,
     ) -> Result<Waiter, String> {
         assert!(request.claims[0].name.starts_with(UNDISTURBED_PREFIX));
+        // A grant from the queue always needs a confirmation.
+        request.claims[0].bound = false;
 
         let grant = Request::GrantLease(v1::GrantRequest { ttl_ms: LEASE_TTL_MS });
         request.wait_lease = match call_until_answered(caller, grant).await? {
