@@ -617,6 +617,26 @@ fn one_server() -> Vec<Command> {
     ]
 }
 
+/// One server has crashed, and another still runs. Their owner ends both for good, so that two
+/// waiting jobs get the GPUs at once. The table is empty.
+fn ends_for_good() -> Vec<Command> {
+    let (wait, token) = (waiting(LeaseId(1)), Token(3));
+    let job = |name| claim(name, "z1").gpus_alone(1);
+    let replica = |slot, name| Claim { slot: Some(instance(slot)), ..job(name) };
+    vec![
+        grant_lease(10_000),
+        register("z1", machine(&[(2, "L4", 24)])),
+        allocate(&[replica("za", "za.old"), replica("zb", "zb.old")]),
+        submit(&[job("first")], wait),
+        submit(&[job("second")], wait),
+        release_exited("za.old", token, 1),
+        for_good(release("za.old", Token(2))),
+        for_good(release("za.old", token)),
+        for_good(stop("zb.old", token, "scaled down")),
+        release_exited("zb.old", token, 0),
+    ]
+}
+
 /// Only an adoption or a first confirmation marks an instance as starting. The table is empty.
 fn readiness() -> Vec<Command> {
     let identity = Some(golden_identity("b-9"));
@@ -683,6 +703,7 @@ fn play(level: u32) -> String {
     played += &play_group(&mut State::at_level(level), "vacancies", vacancies());
     if level >= 11 {
         played += &play_group(&mut State::at_level(level), "one server", one_server());
+        played += &play_group(&mut State::at_level(level), "ends for good", ends_for_good());
     }
     played
 }
