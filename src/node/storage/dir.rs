@@ -100,14 +100,14 @@ impl DataDir {
     ///
     /// Opening the directory reports all other errors.
     pub fn check_format(path: &Path) -> Result<(), StoreError> {
-        match DataDir::require_format(path) {
+        match DataDir::check_format_strictly(path) {
             Err(StoreError::Locked { .. } | StoreError::Exposed { .. }) => Ok(()),
             checked => checked,
         }
     }
 
     /// Like [`DataDir::check_format`], but also fails if the directory cannot be inspected now.
-    fn require_format(path: &Path) -> Result<(), StoreError> {
+    fn check_format_strictly(path: &Path) -> Result<(), StoreError> {
         if path.join(REPLACED_IDENTITY).exists() {
             return Err(StoreError::Replaced { path: path.into() });
         }
@@ -146,7 +146,7 @@ impl DataDir {
         lock: fn(&Path) -> Result<File, StoreError>,
     ) -> Result<DataDir, StoreError> {
         // Taking the lock already writes to the directory.
-        DataDir::require_format(path)?;
+        DataDir::check_format_strictly(path)?;
 
         secure_dir(path)?;
         sync_parent(path)?;

@@ -48,12 +48,7 @@ impl Writer {
         command: Command,
         deadline: Deadline,
     ) -> Result<Written, CallError> {
-        if let Some(refused) = self.refusal(&command, None, self.refuses_growth().as_deref()) {
-            return refused;
-        }
-        let written = self.proposer.propose(command, None, deadline).await?;
-        self.replica.set_recovered();
-        Ok(written)
+        self.propose_unless_refused(command, None, deadline).await
     }
 
     /// Retries an idempotent command of the leader until it is applied. Returns `None` if the term
@@ -68,7 +63,7 @@ impl Writer {
         None
     }
 
-    /// Like [`Writer::propose_all`], for one command.
+    /// Like [`Writer::propose`], on behalf of a client. `caller` is `None` on a node without TLS.
     pub async fn propose_as(
         &self,
         command: Command,
@@ -76,6 +71,15 @@ impl Writer {
         deadline: Deadline,
     ) -> Result<Written, CallError> {
         self.wait_for_feature_level(deadline).await?;
+        self.propose_unless_refused(command, caller, deadline).await
+    }
+
+    async fn propose_unless_refused(
+        &self,
+        command: Command,
+        caller: Option<&Arc<Principal>>,
+        deadline: Deadline,
+    ) -> Result<Written, CallError> {
         if let Some(refused) = self.refusal(&command, caller, self.refuses_growth().as_deref()) {
             return refused;
         }
