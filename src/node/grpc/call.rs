@@ -14,6 +14,7 @@
 
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
+use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 
 use portwarden_listener::connections::Caller;
@@ -29,7 +30,7 @@ use tracing::Instrument as _;
 
 use super::api::{Api, Context, Inner};
 use super::authentication::Authenticated;
-use super::bodies::LargeResponse;
+use super::bodies::{CallBudget, LargeResponse};
 use super::errors;
 use super::handler::{Handler, Route};
 use super::telemetry::{Timer, record_denial, span};
@@ -46,14 +47,30 @@ pub(super) struct Call {
     pub arrived: Instant,
     pub deadline: Deadline,
     /// Set if the response can be large.
-    pub large_response: Option<LargeResponse>,
+    pub large_response: OnceLock<LargeResponse>,
 }
 
 impl Call {
+    pub fn new(
+        identity: Authenticated,
+        address: Option<SocketAddr>,
+        arrived: Instant,
+        deadline: Deadline,
+    ) -> Call {
+        Call { identity, address, arrived, deadline, large_response: OnceLock::new() }
+    }
+
+    /// Counts this call against the limit of its caller on large responses.
+    pub fn expect_large_response(&self, budget: &CallBudget) {
+        if let Some(response) = budget.large_response() {
+            self.large_response.get_or_init(|| response);
+        }
+    }
+
     /// Waits until the caller can have one more large response. Returns at once if the response
     /// cannot be large.
     pub async fn wait_for_large_response(&self) -> Result<(), Status> {
-        match &self.large_response {
+        match self.large_response.get() {
             Some(response) => response.acquire(self.deadline).await,
             None => Ok(()),
         }

@@ -212,8 +212,7 @@ impl Router {
             let result = match identity.await {
                 Ok(identity) => {
                     log.caller = identity.caller.clone();
-                    let address = client.address();
-                    let call = Call { identity, address, arrived, deadline, large_response: None };
+                    let call = Call::new(identity, client.address(), arrived, deadline);
                     let budget = CallBudget::of(client.connection.as_ref());
                     let _busy = budget.busy();
                     match handler {
@@ -270,7 +269,7 @@ impl Router {
         &self,
         protocol: Protocol,
         handler: &Handler<Services>,
-        mut call: Call,
+        call: Call,
         budget: &CallBudget,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
@@ -286,8 +285,8 @@ impl Router {
         let _permit = if held.is_some() { None } else { budget.start_call(is_urgent)? };
 
         let is_large = handler.is_large || is_batch && call.identity.caller.is_account();
-        if is_large || protocol == Protocol::Json && json::is_large(path, request.body()) {
-            call.large_response = budget.large_response();
+        if is_large || protocol == Protocol::Json && !json::is_small(request.body()) {
+            call.expect_large_response(budget);
         }
 
         let response_bytes = AtomicUsize::new(0);
@@ -314,7 +313,12 @@ impl Router {
                 grpc(BytesCodec, budget, max_bytes).unary(serve, request).await
             }
             Protocol::Json => {
-                let serve = |message| serve(message).map_ok(|data| Account::current().count(data));
+                let serve = |message: Bytes| {
+                    if json::has_many_parts(path, &message) {
+                        call.expect_large_response(budget);
+                    }
+                    serve(message).map_ok(|data| Account::current().count(data))
+                };
                 Box::pin(json::unary(api, path, &call, request.into_body(), serve)).await?
             }
             Protocol::Targets => {
@@ -330,7 +334,7 @@ impl Router {
             return Ok(response);
         }
 
-        let permits = call.large_response.map(|large| large.permits);
+        let permits = call.large_response.into_inner().map(|large| large.permits);
         if let Some(permits) = &permits {
             budget.limit_reading(permits);
         }

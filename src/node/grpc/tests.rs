@@ -418,13 +418,7 @@ async fn services() -> Services {
 
 fn unchecked_call() -> Call {
     let arrived = Instant::now();
-    Call {
-        identity: Authenticated::UNCHECKED,
-        address: None,
-        arrived,
-        deadline: arrived + TIMEOUT,
-        large_response: None,
-    }
+    Call::new(Authenticated::UNCHECKED, None, arrived, arrived + TIMEOUT)
 }
 
 /// Calls a unary method like a client.

@@ -31,7 +31,8 @@ use std::time::Duration;
 use http_body::Body as _;
 use portwarden_listener::budget::UNCOUNTED_MAX_BYTES;
 use portwarden_listener::connections::ConnectInfo;
-use portwarden_proto::methods;
+use portwarden_proto::{methods, v1};
+use prost::Message as _;
 use prost::bytes::Bytes;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
@@ -110,16 +111,15 @@ fn is_json(headers: &HeaderMap) -> bool {
     kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case(JSON))
 }
 
-/// Returns true if the request or the response can be large, so that converting it takes long. Such
-/// a call counts against the limit of its caller on large responses.
-pub(super) fn is_large(path: &str, body: &Body) -> bool {
-    let has_many_parts =
-        [methods::ALLOCATE.info.path, methods::ENSURE.info.path, methods::BATCH.info.path]
-            .contains(&path);
-    has_many_parts || !is_small(body)
+/// Returns true if an encoded request is a batch or a gang, whose response can take long to
+/// convert. The response to a single claim is no larger than that of `Get`.
+pub(super) fn has_many_parts(path: &str, request: &[u8]) -> bool {
+    let is_gang = || v1::AllocateRequest::decode(request).is_ok_and(|gang| gang.claims.len() > 1);
+    path == methods::BATCH.info.path || path == methods::ALLOCATE.info.path && is_gang()
 }
 
-fn is_small(body: &Body) -> bool {
+/// Returns true if a request is quick to read and to convert.
+pub(super) fn is_small(body: &Body) -> bool {
     body.size_hint().upper().is_some_and(|max| max <= UNCOUNTED_MAX_BYTES as u64)
 }
 

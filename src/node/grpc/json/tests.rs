@@ -10,10 +10,14 @@ use prost_reflect::DynamicMessage;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+use tonic::body::Body;
+use tonic::codegen::http::Request;
+use tonic::transport::Endpoint;
+use tower::ServiceExt as _;
 
 use super::events::last_complete;
-use super::{TARGETS_PATH, WebAccess, encode_request};
+use super::{TARGETS_PATH, WebAccess, encode_request, has_many_parts};
 use crate::descriptors::TYPES;
 use crate::limits::{CALLS_IN_FLIGHT_MAX, JSON_ITEMS_MAX, REQUEST_MAX_BYTES};
 use crate::services;
@@ -214,6 +218,43 @@ async fn timeout_of_the_client_counts() {
     let received = timeout(Duration::from_secs(5), received).await.expect("the default is 10 s");
     assert_eq!(received.status, 503);
     assert_eq!(detail(&received.body, "ErrorInfo")["reason"], "NOT_READY");
+}
+
+/// The calls share one connection, and so one budget. Without a leader they stay in flight, as they
+/// do while the disks are slow.
+#[tokio::test]
+async fn single_claims_do_not_wait_for_each_other() {
+    const CALLS: usize = 64;
+    let node = TestNode::without_leader().await;
+    let origin = format!("http://{}", node.listen().await);
+    let connection = Endpoint::new(origin).unwrap().connect().await.unwrap();
+
+    let claim = json!({"name": "b", "uid": "u", "worker": "w", "ports": [{"count": 1}]});
+    for _ in 0..CALLS {
+        let body = axum::body::Body::from(json!({ "claims": [claim] }).to_string());
+        let request = Request::post(methods::ALLOCATE.info.path)
+            .header("content-type", "application/json")
+            .header("connect-timeout-ms", "60000")
+            .body(Body::new(body));
+        tokio::spawn(connection.clone().oneshot(request.unwrap()));
+    }
+
+    let all_admitted = async {
+        while node.services.api.inner.in_flight.available_permits() > CALLS_IN_FLIGHT_MAX - CALLS {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(Duration::from_secs(30), all_admitted).await.expect("all calls are in flight");
+}
+
+#[test]
+fn only_gangs_and_batches_have_many_parts() {
+    let is_large = |path, json: &str| {
+        has_many_parts(path, &encode_request(path, json.as_bytes()).expect("a valid request"))
+    };
+    assert!(!is_large(methods::ALLOCATE.info.path, r#"{"claims": [{}]}"#));
+    assert!(is_large(methods::ALLOCATE.info.path, r#"{"claims": [{}, {}]}"#));
+    assert!(is_large(methods::BATCH.info.path, "{}"));
 }
 
 #[tokio::test]
