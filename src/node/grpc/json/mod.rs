@@ -111,9 +111,14 @@ fn is_json(headers: &HeaderMap) -> bool {
     kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case(JSON))
 }
 
-/// Returns true if an encoded request is a batch or a gang, whose response can take long to
-/// convert. The response to a single claim is no larger than that of `Get`.
+/// Returns true if an encoded request is large, a batch or a gang, so that its response can take
+/// long to convert. The response to a single claim is no larger than that of `Get`.
 pub(super) fn has_many_parts(path: &str, request: &[u8]) -> bool {
+    // A large request must not be decoded on the async runtime.
+    if request.len() > UNCOUNTED_MAX_BYTES {
+        return true;
+    }
+
     let is_gang = || v1::AllocateRequest::decode(request).is_ok_and(|gang| gang.claims.len() > 1);
     path == methods::BATCH.info.path || path == methods::ALLOCATE.info.path && is_gang()
 }
