@@ -249,8 +249,13 @@ impl Replica {
         }
     }
 
-    /// Returns once this node sees a leader other than `than`.
+    /// Returns once this node sees a leader other than `than`. Never returns if `than` is the
+    /// [unreported leader](Replica::unreported_leader), because Raft then shows its predecessor.
     pub async fn led_by_another(&self, than: NodeId) {
+        if self.unreported_leader() == Some(than) {
+            return pending().await;
+        }
+
         if !self.wait_for_raft(|now| now.current_leader.is_some_and(|leader| leader != than)).await
         {
             pending().await // the node is stopping
