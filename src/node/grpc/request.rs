@@ -314,7 +314,7 @@ impl Router {
             }
             Protocol::Json => {
                 let serve = |message: Bytes| {
-                    if json::has_many_parts(path, &message) {
+                    if json::may_have_large_response(path, &message) {
                         call.expect_large_response(budget);
                     }
                     serve(message).map_ok(|data| Account::current().count(data))

@@ -113,7 +113,7 @@ fn is_json(headers: &HeaderMap) -> bool {
 
 /// Returns true if an encoded request is large, a batch or a gang, so that its response can take
 /// long to convert. The response to a single claim is no larger than that of `Get`.
-pub(super) fn has_many_parts(path: &str, request: &[u8]) -> bool {
+pub(super) fn may_have_large_response(path: &str, request: &[u8]) -> bool {
     // A large request must not be decoded on the async runtime.
     if request.len() > UNCOUNTED_MAX_BYTES {
         return true;

@@ -17,7 +17,7 @@ use tonic::transport::Endpoint;
 use tower::ServiceExt as _;
 
 use super::events::last_complete;
-use super::{TARGETS_PATH, WebAccess, encode_request, has_many_parts};
+use super::{TARGETS_PATH, WebAccess, encode_request, may_have_large_response};
 use crate::descriptors::TYPES;
 use crate::limits::{CALLS_IN_FLIGHT_MAX, JSON_ITEMS_MAX, REQUEST_MAX_BYTES};
 use crate::services;
@@ -248,9 +248,12 @@ async fn single_claims_do_not_wait_for_each_other() {
 }
 
 #[test]
-fn only_gangs_and_batches_have_many_parts() {
+fn gangs_and_batches_may_have_large_responses() {
     let is_large = |path, json: &str| {
-        has_many_parts(path, &encode_request(path, json.as_bytes()).expect("a valid request"))
+        may_have_large_response(
+            path,
+            &encode_request(path, json.as_bytes()).expect("a valid request"),
+        )
     };
     assert!(!is_large(methods::ALLOCATE.info.path, r#"{"claims": [{}]}"#));
     assert!(is_large(methods::ALLOCATE.info.path, r#"{"claims": [{}, {}]}"#));
