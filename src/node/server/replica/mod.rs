@@ -193,28 +193,14 @@ impl Replica {
     /// leader is known.
     pub async fn route(&self, deadline: Deadline) -> Result<Option<NodeId>, CallError> {
         self.check_member()?;
-        if let Some(leader) = self.unreported_leader() {
-            return Ok(Some(leader));
-        }
 
         let mut metrics = self.raft.metrics();
         loop {
-            let leader = {
-                let now = metrics.borrow_watched();
-                if let Err(fatal) = &now.running_state {
-                    return Err(CallError::NotReady(format!("the node has stopped: {fatal}")));
-                }
-                match now.current_leader {
-                    // This node has won the election, but cannot serve as leader yet.
-                    Some(id) if id == now.id && now.state != ServerState::Leader => None,
-                    leader => leader,
-                }
-            };
-
-            match leader {
-                Some(id) if id == self.id() => return Ok(None),
-                Some(id) => return Ok(Some(id)),
-                None => {}
+            if let Err(fatal) = &metrics.borrow_watched().running_state {
+                return Err(CallError::NotReady(format!("the node has stopped: {fatal}")));
+            }
+            if let Some(leader) = self.known_leader() {
+                return Ok((leader != self.id()).then_some(leader));
             }
 
             let _stage = request_trace::enter(Stage::NoLeader);
@@ -224,6 +210,16 @@ impl Replica {
                 Err(_) => return Err(CallError::NotReady(self.why_no_leader())),
             }
         }
+    }
+
+    /// Returns the leader that calls go to. A node that has just won the election does not name
+    /// itself until it can serve.
+    fn known_leader(&self) -> Option<NodeId> {
+        self.unreported_leader().or_else(|| {
+            let metrics = self.raft.metrics();
+            let now = metrics.borrow_watched();
+            now.current_leader.filter(|id| *id != now.id || now.state == ServerState::Leader)
+        })
     }
 
     /// Returns a new leader that Raft's metrics do not show. Raft waits until its vote in the
@@ -249,16 +245,13 @@ impl Replica {
         }
     }
 
-    /// Returns once this node sees a leader other than `than`. Never returns if `than` is the
-    /// [unreported leader](Replica::unreported_leader), because Raft then shows its predecessor.
+    /// Returns once [`Replica::route`] would name a leader other than `than`.
     pub async fn led_by_another(&self, than: NodeId) {
-        if self.unreported_leader() == Some(than) {
-            return pending().await;
-        }
-
-        if !self.wait_for_raft(|now| now.current_leader.is_some_and(|leader| leader != than)).await
-        {
-            pending().await // the node is stopping
+        let mut metrics = self.raft.metrics();
+        while self.known_leader().is_none_or(|leader| leader == than) {
+            if metrics.changed().await.is_err() {
+                return pending().await; // the node is stopping
+            }
         }
     }
 
