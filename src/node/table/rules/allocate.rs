@@ -135,9 +135,13 @@ impl Change<'_> {
             found.push(held.clone());
         }
 
+        // A second grant of a GPU would fail an assertion, before any checker could see this bug.
+        if planted::is(Bug::RetryGrantsAnew) && found.iter().all(|held| held.gpus.is_empty()) {
+            return Ok(None);
+        }
+
         match found.first() {
             None => Ok(None),
-            Some(_) if planted::is(Bug::RetryGrantsAnew) => Ok(None),
             Some(first) if found.len() < claims.len() => Err(name_taken(first, Difference::Gang)),
             Some(_) => Ok(Some(found)),
         }
