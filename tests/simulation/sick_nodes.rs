@@ -180,7 +180,9 @@ impl Sim {
         self.heal_links_and_disks();
         self.start_what_is_down();
         self.wait_until_available()?;
-        self.wait_for_size()
+
+        // An earlier phase may have lost a voter without a spare, and then the size cannot return.
+        if self.has_lost_voter() { Ok(()) } else { self.wait_for_size() }
     }
 
     fn caller_of(&self, nodes: &[usize]) -> Caller {
