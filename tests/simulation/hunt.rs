@@ -184,6 +184,7 @@ fn search(args: &HuntArgs, chosen: &ChosenBug, clean_seeds: &Mutex<BTreeSet<u64>
 fn has_phase_for(plan: &Plan, bug: Bug) -> bool {
     match bug {
         Bug::RestoreReusesTokens | Bug::UnverifiedNeverLost => plan.restores,
+        Bug::MovedNodeVotesEarly => plan.checks_members,
         Bug::HungDiskIgnored => plan.changes_members && !plan.restores,
         Bug::BacklogAbandoned => plan.checks_backlog,
         Bug::SlowVoteLost | Bug::ElectionInterrupted => plan.slow_sync.is_some(),
