@@ -127,6 +127,7 @@ class Fake:
             "token": token,
             "version": token,
             "phase": "BOUND" if claim["bound"] else "RESERVED",
+            "state": "ACTIVE" if claim["bound"] else "STARTING",
         }
 
     def free_port(self, taken: set[int]) -> int:
@@ -159,7 +160,7 @@ class Fake:
         fields = {"lease": request["lease"]} if request["lease"] != "0" else {}
         if "liveness" in request:
             fields["liveness"] = request["liveness"]
-        return self.update(request, phase="BOUND", confirmed=True, **fields)
+        return self.update(request, phase="BOUND", state="ACTIVE", confirmed=True, **fields)
 
     def allocator_sethealth(self, request: Json) -> Answer:
         mark = {"reason": request["reason"]} if request.get("unhealthy") else None
@@ -182,7 +183,7 @@ class Fake:
             {**port, "number": self.free_port(set())} if port["number"] == request["port"] else port
             for port in self.held[request["name"]]["ports"]
         ]
-        return self.update(request, ports=ports, phase="RESERVED")
+        return self.update(request, ports=ports, phase="RESERVED", state="STARTING")
 
     def allocator_release(self, request: Json) -> Answer:
         refusal = self.find(request)
@@ -324,7 +325,8 @@ def handler(fake: Fake) -> type[BaseHTTPRequestHandler]:
             while held["name"] in fake.held:
                 if fake.has_stopped.wait(0.01):
                     return
-            event = json.dumps({"revision": fake.revision, "type": "released", "allocation": held})
+            end = {"type": "released", "kind": "RELEASED", "allocation": {**held, "state": "ENDED"}}
+            event = json.dumps({"revision": fake.revision, **end})
             self.wfile.write(f"id: {fake.revision}\nevent: released\ndata: {event}\n\n".encode())
 
     return Handler

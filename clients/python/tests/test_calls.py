@@ -384,3 +384,10 @@ def test_allocate_does_not_wait_for_the_port_of_another_instance(node: Fake, pw:
     node.answers["Allocator/Allocate"].append(closing(kept_for="sibling"))
     with pytest.raises(NoCapacity):
         pw.allocate(Claim("web", [Ports(number=40007)]))
+
+
+def test_node_that_states_no_facts_is_reported_as_too_old(node: Fake) -> None:
+    node.held["web"] = {"name": "web", "token": "2", "slot": "web"}
+
+    with Client(node.url, timeout=1) as pw, pytest.raises(Unavailable, match="upgrade all nodes"):
+        pw.get("web")

@@ -153,7 +153,8 @@ def test_hold_fails_if_its_lease_may_have_ended(
 
 
 def test_retry_does_not_return_a_grant_that_has_expired(node: Fake, pw: Client) -> None:
-    expired = {"allocations": [{"name": "job", "phase": "LINGERING"}], "repeatedRequest": True}
+    lingering = {"name": "job", "phase": "LINGERING", "state": "UNKNOWN"}
+    expired = {"allocations": [lingering], "repeatedRequest": True}
     node.answers["Allocator/Allocate"].append((200, expired))
     with pytest.raises(RequestEnded):
         pw.allocate(JOB, wait=math.inf)

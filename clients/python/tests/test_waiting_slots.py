@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from fake import Fake, problem
+from fake import Fake
 from nodes import READY_TIMEOUT, Cluster, running
 
 from portwarden_client import (
@@ -171,13 +171,3 @@ def test_end_for_good_frees_the_gpu_for_another_slot(
         getattr(pw, call)(old, for_good=True)
         pw.release(old)
         pw.allocate(new)
-
-
-def test_end_for_good_is_an_ordinary_one_on_a_node_without_the_field(node: Fake) -> None:
-    with Client(node.url) as pw:
-        held = pw.allocate(Claim("web", ports=1))
-        node.answers["Allocator/Release"].append(problem("invalid_argument"))
-        assert pw.release(held, for_good=True)
-
-    sent = [request for method, request in node.requests if method == "Allocator/Release"]
-    assert ["forGood" in request for request in sent] == [True, False]

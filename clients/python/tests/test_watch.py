@@ -16,8 +16,9 @@ def progress(revision: int) -> bytes:
 
 
 def change(revision: int, name: str, complete: int | None = None) -> bytes:
-    allocation = {"name": name, "token": str(revision)}
-    data = json.dumps({"type": "allocated", "revision": str(revision), "allocation": allocation})
+    allocation = {"name": name, "token": str(revision), "state": "STARTING"}
+    event = {"type": "allocated", "kind": "ALLOCATED", "allocation": allocation}
+    data = json.dumps({"revision": str(revision), **event})
     return f"id: {complete or revision}\nevent: allocated\ndata: {data}\n\n".encode()
 
 

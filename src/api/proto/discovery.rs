@@ -4,7 +4,7 @@
 //!    gets all of them, so that it can alert about those that are not.
 //! 2. [`discover`] leaves out those that may be broken or dead, unless no other is left.
 //!
-//! `discovery_cases.json` tests the whole rule, here and in the Python client.
+//! `discovery_cases.json` tests the whole rule.
 
 use crate::v1::allocation::Discovery;
 use crate::v1::{Allocation, Port};

@@ -14,7 +14,6 @@ from typing import Any, Generic, Literal, NamedTuple, Optional, TypeVar
 
 from ._durations import Duration, to_seconds
 from ._liveness import Stat, local_handle
-from ._missing_facts import complete_allocation, complete_event
 
 T = TypeVar("T")
 
@@ -894,10 +893,9 @@ class Listing(list[T]):
 
 def decode(cls: type[T], message: Mapping[str, Any]) -> T:
     """Converts a message in protobuf JSON to a data class. Unknown fields are ignored."""
-    if cls is Allocation:
-        message = complete_allocation(message)
-    elif cls is Event:
-        message = complete_event(message)
+    # The default of an absent fact would show a filled slot as empty.
+    if (cls is Allocation and "state" not in message) or (cls is Event and "kind" not in message):
+        raise ValueError("this client needs nodes of 0.8.0 or later; upgrade all nodes")
 
     values = {}
     for name, key, convert in _fields(typing.cast(Any, cls)):

@@ -17,7 +17,6 @@ vacancy for 30 s, so the next one gets them even if jobs wait.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import socket
 import time
@@ -34,7 +33,6 @@ from portwarden_client import (
     Liveness,
     NoCapacity,
     NotFound,
-    PortwardenError,
     Worker,
 )
 
@@ -44,8 +42,6 @@ log = logging.getLogger(__name__)
 
 CONFIRM_TIMEOUT = 24 * 3600.0
 """The longest time for which portwarden keeps an unconfirmed allocation."""
-FOR_GOOD_LEVEL = 11
-"""Below this feature level, the cluster ignores that a release is for good."""
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -163,16 +159,6 @@ class Grants:
         A vacancy would delay jobs, and the instance that replaces this one.
         """
         self._end(held, container, for_good=True)
-        if container is None and held.slot and held.gpus:
-            # After an error, the vacancy simply expires.
-            with contextlib.suppress(PortwardenError):
-                self._end_vacancy_on_old_cluster(held)
-
-    def _end_vacancy_on_old_cluster(self, held: Allocation) -> None:
-        """Each allocation of the slot ends its vacancy, and one without GPUs leaves none."""
-        if self._portwarden.feature_level() < FOR_GOOD_LEVEL:
-            last = Claim(held.name, ports=1, worker=held.worker, labels=held.labels, slot=held.slot)
-            self._end(self._portwarden.allocate(last), None)
 
     def _end(self, held: Allocation, container: Container | None, for_good: bool = False) -> None:
         """Frees an allocation: at once without a container, and otherwise after its end."""

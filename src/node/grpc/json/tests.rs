@@ -482,7 +482,6 @@ fn long_list_is_refused_before_it_is_converted() {
     assert!(error.message().contains("200001 items, and the limit is 200000"), "{error}");
 }
 
-/// The cases are in the JSON of the API, so that the Python client can run them too.
 #[test]
 fn facts_and_discovery_follow_the_shared_cases() {
     let file = include_str!("../../../api/proto/discovery_cases.json");

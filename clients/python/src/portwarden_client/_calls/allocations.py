@@ -137,30 +137,18 @@ class AllocationCalls(ReadCalls[E]):
         """
         deadline = self._caller.deadline()
         request = self._release_request(allocation, closed, may_run, ended)
+        if for_good:
+            request["forGood"] = True
 
         # The API takes an exit code for the end of the whole instance.
         has_exit_code = exit_code is not None and "mayRun" not in request
         if has_exit_code and (request["now"] or not await self._has_handle(allocation)):
             request["exitCode"] = exit_code
 
-        response = await self._send_end(calls.RELEASE, request, for_good, deadline)
+        response = await self._caller.call(calls.RELEASE, request, deadline)
         self._handles.forget(allocation.name, allocation.token)
         self._revision.record(response.revision)
         return response.released
-
-    async def _send_end(
-        self,
-        method: calls.Method[calls.AllocationResponse],
-        request: dict[str, Any],
-        for_good: bool,
-        deadline: float,
-    ) -> calls.AllocationResponse:
-        if for_good:
-            # A node of 0.7.0 refuses the field, and its cluster would ignore it anyway. Any other
-            # invalid request fails again below.
-            with contextlib.suppress(errors.InvalidRequest):
-                return await self._caller.call(method, {**request, "forGood": True}, deadline)
-        return await self._caller.call(method, request, deadline)
 
     def _release_request(
         self,
@@ -200,10 +188,10 @@ class AllocationCalls(ReadCalls[E]):
         finds `alice/train` for the Unix user alice.
 
         `for_good`: the server will not restart, so its slot keeps no place. This also works for an
-        `Allocation` that has already ended. Below feature level 11, it has no effect.
+        `Allocation` that has already ended.
         """
-        request = {**await self._find_target(allocation), "reason": reason}
-        await self._send_end(calls.STOP, request, for_good, self._caller.deadline())
+        request = {**await self._find_target(allocation), "reason": reason, "forGood": for_good}
+        await self._caller.call(calls.STOP, request)
 
     async def _find_target(self, given: Allocation | WaitingRequest | str) -> dict[str, Any]:
         """Looks up the token for a name, so that a retry cannot reach a later instance."""

@@ -97,7 +97,7 @@ def classify(problem: dict[str, Any], has_token: bool) -> NotDone | Uncertain | 
     if code == "unimplemented":
         return NotDone(_NOT_SERVED)
     if reason == "OUTCOME_UNKNOWN" or (code in _UNCERTAIN and reason != "PORTS_CLOSING"):
-        return Uncertain(info.get("metadata", {}).get("why") or _why_of_old_node(text))
+        return Uncertain(info.get("metadata", {}).get("why") or text)
     # A node sends these codes only with a reason.
     if code in ("aborted", "resource_exhausted") and not reason:
         return Uncertain(text)
@@ -135,14 +135,6 @@ _REFUSALS: dict[str, type[errors.Refused]] = {
     "invalid_argument": errors.InvalidRequest,
     "out_of_range": errors.InvalidRequest,
 }
-
-
-def _why_of_old_node(text: str) -> str:
-    """A node of 0.7.0 sends no `why` with an unknown outcome. Delete this with its support.
-
-    No other code of this client may depend on the wording of a node's error.
-    """
-    return text.removeprefix("outcome unknown: ")
 
 
 def _details(problem: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
