@@ -2139,8 +2139,7 @@ components:
       description: |-
         The ports and GPUs that an instance holds.
 
-        Most clients decide by `state`, `fills_slot` and `discovery`, which the node computes from the other fields. A node of
-        0.7.0 omits these three, so any response can lack them during an upgrade. Absent means unknown, and never false.
+        Most clients decide by `state`, `fills_slot` and `discovery`, which the node computes from the other fields.
       required:
       - name
       - uid
@@ -4768,7 +4767,6 @@ components:
       description: |-
         Later versions add kinds. A problem with an unknown kind is still a problem: show its text and its advice.
 
-        - `KIND_UNSPECIFIED`: A member of version 0.7.0 has reported the problem, which has only a text.
         - `NOT_BOOTSTRAPPED`: The cluster waits for its first members.
         - `NO_QUORUM`: The node reaches no majority of the voters, and has no sign of a leader.
         - `NO_LEADER`: The node reaches a majority of the voters, and none of them leads.
@@ -4805,7 +4803,7 @@ components:
         - `GPU_IDLE`: The allocation leaves a GPU idle for which a request waits.
         - `GPU_FOREIGN_PROCESS`: A process without a grant uses a GPU that an allocation holds.
         - `GPU_FINDING`: The agent reports a GPU that the worker's spec lacks, or a process that keeps an ended allocation on its GPU.
-        - `RANGES_OVERLAP`: The worker manages ports that another one manages at the same address. Only feature level 10 accepts such ranges.
+        - `RANGES_OVERLAP`: The worker manages ports that another one manages at the same address. Versions before 0.8.0 have accepted such ranges.
         - `ALLOCATION_LINGERS`: The allocation has been LINGERING for too long.
         - `ALLOCATION_OVERDUE`: The allocation was asked to end, and has not ended in time.
         - `ALLOCATION_END_UNPROVEN`: The allocation shows no sign of life, but its agent cannot prove that it has ended.
@@ -5122,7 +5120,7 @@ components:
           description: |-
             The server will not restart, so its slot keeps no place, and other claims get the GPUs, CPUs and memory at once. This
             also works after the allocation has ended, and concerns only the place of the allocation with this token. `force`
-            implies it. Below feature level 11 the field is ignored, and the place expires as usual.
+            implies it.
     ReleaseResponse:
       type: object
       required:
@@ -5723,9 +5721,7 @@ components:
           items:
             $ref: '#/components/schemas/Problem'
           type: array
-          description: |-
-            The same problems in the same order, for programs. A node of version 0.7.0 sends none of these, so only an empty
-            `problems` means that the cluster is healthy.
+          description: The same problems in the same order, for programs.
     Stop:
       type: object
       description: The mark of an allocation whose instance was asked to end. It is never removed.
@@ -6171,7 +6167,7 @@ components:
         kind:
           allOf:
           - $ref: '#/components/schemas/WatchEvent.Kind'
-          description: The kind of the change. A node of 0.7.0 sends only `type`.
+          description: The kind of the change.
     WatchEvent.Kind:
       enum:
       - KIND_UNSPECIFIED

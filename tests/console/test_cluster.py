@@ -197,25 +197,18 @@ def test_ordinary_unix_account_is_shown_as_a_user(
     page.unroute_all(behavior="ignoreErrors")
 
 
-def test_problem_has_the_advice_of_the_node_or_else_only_its_text(page: Page, link: str) -> None:
+def test_problem_has_the_advice_of_the_node(page: Page, link: str) -> None:
     subject = {"worker": "gpu9"}
     details = {"kind": 9999, "subject": subject, "text": "it is new", "advice": "Run `this`."}
-    problems: dict[str, object] = {"problems": ["it is old"], "problemDetails": [details]}
 
     def with_problems(route: Route) -> None:
-        status = route.fetch().json()
-        status.pop("problemDetails", None)
-        route.fulfill(json={**status, **problems})
+        route.fulfill(json={**route.fetch().json(), "problemDetails": [details]})
 
     page.route("**/*Status", with_problems)
     visit(page, link, "cluster")
     problem = page.locator(".problems li")
     expect(problem).to_have_text("it is newRun this. Show")
     expect(problem.get_by_role("link")).to_have_attribute("href", "#/worker?name=gpu9")
-
-    # A node of version 0.7.0 sends no details.
-    del problems["problemDetails"]
-    expect(problem).to_have_text("it is old")
     page.unroute_all(behavior="ignoreErrors")
 
 

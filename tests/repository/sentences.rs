@@ -24,7 +24,6 @@ const SEARCHES: &[&str] = &[
 
 /// The files that may search such a text, each with the reason.
 const MAY_SEARCH: &[(&str, &str)] = &[
-    ("api/client/error/old_errors.rs", "a node of 0.7.0 sends fewer details"),
     ("node/storage/log.rs", "the text is from sled"),
     ("node/storage/recovery.rs", "the text is from sled"),
     ("worker/jobs/runner/order.rs", "the text is the output of ssh, and only changes a message"),

@@ -1,7 +1,7 @@
 //! The facts that a node states about an allocation: `state`, `fills_slot` and `discovery`.
 //!
 //! They follow from the other fields of the message. Nodes call these functions for each response,
-//! and clients only read the result, unless [a node has omitted it](crate::add_missing_facts).
+//! and clients only read the result.
 
 use crate::v1::allocation::{Discovery, State};
 use crate::v1::watch_event::Kind;

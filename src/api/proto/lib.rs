@@ -14,7 +14,6 @@ mod identity;
 mod liveness;
 mod member;
 pub mod methods;
-mod missing_facts;
 mod problem;
 mod queue;
 mod stop;
@@ -26,7 +25,6 @@ pub use self::bytes_codec::BytesCodec;
 pub use self::discovery::{PRIVATE_LABEL, discover};
 pub use self::holder::{RANK_INFIX, RANK_LABEL};
 pub use self::member::{MemberRole, MemberState};
-pub use self::missing_facts::add_missing_facts;
 pub use self::words::{PLAIN_WORD, is_plain_word};
 
 pub mod v1 {

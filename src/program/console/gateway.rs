@@ -22,7 +22,7 @@ use futures::stream;
 use portwarden_client::{Client, ClientError, Watch, WatchUpdate};
 use portwarden_grpc::{Defaults, REQUEST_MAX_BYTES, decode_response, encode_request, error_json};
 use portwarden_proto::methods::{self, MethodInfo};
-use portwarden_proto::{add_missing_facts, v1};
+use portwarden_proto::v1;
 use portwarden_util::spawn_blocking;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
@@ -97,18 +97,8 @@ fn status_of(error: ClientError) -> Status {
 
 /// Converts a response on another thread, because a page of a listing can have 2 MiB.
 async fn to_json(method: MethodInfo, response: Bytes) -> Result<Vec<u8>, Status> {
-    let json = spawn_blocking(move || {
-        let response = if method == methods::LIST.info { with_facts(response)? } else { response };
-        decode_response(method.path, &response, Defaults::Omitted)
-    });
+    let json = spawn_blocking(move || decode_response(method.path, &response, Defaults::Omitted));
     json.await.ok().flatten().ok_or_else(|| Status::internal("cannot convert the response to JSON"))
-}
-
-/// Completes a page from a node of 0.7.0. The client does the same for the events of a watch.
-fn with_facts(page: Bytes) -> Option<Bytes> {
-    let mut page = v1::ListResponse::decode(page).ok()?;
-    add_missing_facts(&mut page);
-    Some(page.encode_to_vec().into())
 }
 
 /// Streams the updates of a watch, until it fails or the browser closes the connection.

@@ -16,8 +16,7 @@ use tracing::debug;
 use crate::Seen;
 use crate::sockets::{SocketState, is_loopback};
 
-/// The timeout is short, because a confirmation or the next report waits. Nodes of version 0.2 lack
-/// the method, and the client retries it there until the timeout.
+/// The timeout is short, because a confirmation or the next report waits.
 pub const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether connections to the published address of an allocation arrive at one of its ports.

@@ -201,9 +201,9 @@ pub fn of_version(allocation: &v1::Allocation) -> v1::Allocation {
     }
 }
 
-/// The event without its timestamps, and without the `kind` that a node of 0.7.0 omits.
+/// The event without its timestamps.
 pub fn event_without_times(event: &v1::WatchEvent) -> v1::WatchEvent {
-    let mut event = v1::WatchEvent { at_ms: 0, kind: None, ..event.clone() };
+    let mut event = v1::WatchEvent { at_ms: 0, ..event.clone() };
     event.allocation.iter_mut().for_each(clear_times);
     event.waiting.iter_mut().for_each(clear_request_times);
     event
@@ -244,7 +244,7 @@ pub fn response_without_times(response: &Response) -> Response {
 }
 
 /// The remaining time is that of the moment in which the node sent the message, which can be after
-/// later ticks. The facts follow from the other fields, and a node of 0.7.0 omits them.
+/// later ticks. The facts follow from the other fields.
 fn clear_times(allocation: &mut v1::Allocation) {
     (allocation.state, allocation.fills_slot, allocation.discovery) = (None, None, None);
     allocation.remaining_ms = None;

@@ -25,8 +25,7 @@ impl Client {
     }
 
     /// Like [`Client::release_allocation`], for a server that will not restart. Its slot keeps no
-    /// place, even if the allocation has already ended. Below feature level 11, this is an ordinary
-    /// release.
+    /// place, even if the allocation has already ended.
     ///
     /// # Errors
     ///

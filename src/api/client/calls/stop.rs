@@ -19,7 +19,7 @@ impl Client {
     }
 
     /// Like [`Client::stop`], for a server that will not restart. Its slot keeps no place, even if
-    /// the allocation has already ended. Below feature level 11, this is an ordinary stop.
+    /// the allocation has already ended.
     ///
     /// # Errors
     ///

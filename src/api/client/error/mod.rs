@@ -2,7 +2,7 @@
 //! of failed attempts.
 
 pub(crate) mod endpoint_error;
-mod old_errors;
+pub(crate) mod old_node;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -112,8 +112,7 @@ impl ClientError {
     /// code says enough, and for reasons that only newer versions have.
     pub fn reason(&self) -> Option<Reason> {
         match self {
-            ClientError::Refused(refused) => own_reason(&refused.details)
-                .or_else(|| old_errors::reason_of_denial(&refused.status)),
+            ClientError::Refused(refused) => own_reason(&refused.details),
             _ => None,
         }
     }
@@ -234,11 +233,8 @@ pub(crate) fn classify(status: Status) -> AttemptError {
             return AttemptError::NotDone { why, pause };
         }
         Some(Reason::OutcomeUnknown) => {
-            let why = match details.error_info().and_then(|info| info.metadata.get("why")) {
-                Some(why) => why.as_str(),
-                None => old_errors::why_outcome_is_unknown(&status),
-            };
-            return AttemptError::Uncertain { why: why.into() };
+            let stated = details.error_info().and_then(|info| info.metadata.get("why"));
+            return AttemptError::Uncertain { why: stated.map_or(why, |why| why.as_str().into()) };
         }
         // The cluster changed nothing, although the code is `UNAVAILABLE`.
         Some(Reason::PortsClosing) => {
@@ -305,16 +301,14 @@ mod tests {
 
     #[test]
     fn outcome_unknown_prefix_is_not_repeated() {
-        let why = HashMap::from([("why".to_string(), "it broke".to_string())]);
-        for (text, facts) in [("in doubt: it broke", why), ("outcome unknown: it broke", [].into())]
-        {
-            let details = ErrorDetails::with_error_info(Reason::OutcomeUnknown, DOMAIN, facts);
-            let AttemptError::Uncertain { why } =
-                classify(Status::with_error_details(Code::Unknown, text, details))
-            else {
-                panic!("the outcome is unknown")
-            };
-            assert_eq!(why.to_string(), "it broke");
-        }
+        let facts = HashMap::from([("why".to_string(), "it broke".to_string())]);
+        let details = ErrorDetails::with_error_info(Reason::OutcomeUnknown, DOMAIN, facts);
+        let status =
+            Status::with_error_details(Code::Unknown, "outcome unknown: it broke", details);
+
+        let AttemptError::Uncertain { why } = classify(status) else {
+            panic!("the outcome is unknown")
+        };
+        assert_eq!(why.to_string(), "it broke");
     }
 }

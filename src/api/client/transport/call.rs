@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use portwarden_dialer::error::causes;
 use portwarden_proto::methods::{Effect, MEMBERS, Method, MethodInfo, STATUS};
-use portwarden_proto::{BytesCodec, Precondition, add_missing_facts, v1};
+use portwarden_proto::{BytesCodec, Precondition, v1};
 use portwarden_util::guard;
+use prost::Message;
 use prost::bytes::Bytes;
-use prost::{DecodeError, Message};
 use rand::Rng as _;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::client::Grpc;
@@ -27,6 +27,7 @@ use super::batch::{self, Command, Payload};
 use super::request_id::RequestId;
 use crate::Client;
 use crate::error::endpoint_error::EndpointErrors;
+use crate::error::old_node::{OLD_NODE, is_from_old_node};
 use crate::error::{AttemptError, ClientError, Result, classify};
 use crate::members::endpoints::NamedChannel;
 use crate::members::replaced::predecessors_in;
@@ -244,9 +245,7 @@ impl Client {
         let request_id = self.shared.request_ids.generate();
         let response =
             send_unary(method.info.path, endpoint, request, request_id, time_limit).await?;
-        decode_with_facts(response).map_err(|error| AttemptError::Uncertain {
-            why: format!("cannot decode the response: {error}").into(),
-        })
+        decode_with_facts(response).map_err(|why| AttemptError::Uncertain { why: why.into() })
     }
 
     /// Sends a request to an endpoint, and returns the stream of its responses.
@@ -339,19 +338,18 @@ pub(crate) async fn send_unary(
 }
 
 fn decode<Res: Message + Default + 'static>(method: MethodInfo, response: Bytes) -> Result<Res> {
-    decode_with_facts(response).map_err(|error| {
-        let why = format!("cannot decode the response: {error}");
-        match method.effect {
-            Effect::Read => ClientError::Unavailable { why: why.into(), overloaded: false },
-            _ => ClientError::OutcomeUnknown { why },
-        }
+    decode_with_facts(response).map_err(|why| match method.effect {
+        Effect::Read => ClientError::Unavailable { why: why.into(), overloaded: false },
+        _ => ClientError::OutcomeUnknown { why },
     })
 }
 
-fn decode_with_facts<Res: Message + Default + 'static>(bytes: Bytes) -> Result<Res, DecodeError> {
-    let mut response = Res::decode(bytes)?;
-    add_missing_facts(&mut response);
-    Ok(response)
+fn decode_with_facts<Res: Message + Default + 'static>(bytes: Bytes) -> Result<Res, String> {
+    match Res::decode(bytes) {
+        Ok(response) if is_from_old_node(&response) => Err(OLD_NODE.into()),
+        Ok(response) => Ok(response),
+        Err(error) => Err(format!("cannot decode the response: {error}")),
+    }
 }
 
 /// Runs `call` on the connection of an endpoint and classifies its error. A timeout leaves the
@@ -480,5 +478,22 @@ mod tests {
             let error = resolve_refusal(Effect::Fenced, Some("it broke".into()), refused);
             assert_eq!(matches!(error, ClientError::Refused(_)), is_final, "{shown}");
         }
+    }
+
+    #[test]
+    fn response_without_facts_gets_the_advice_to_upgrade() {
+        let mut held = v1::Allocation::default();
+        let get = |held: &v1::Allocation| {
+            let response = v1::GetResponse { allocation: Some(held.clone()), ..Default::default() };
+            let bytes = response.encode_to_vec().into();
+            decode::<v1::GetResponse>(portwarden_proto::methods::GET.info, bytes)
+        };
+        assert!(get(&held).unwrap_err().to_string().contains("upgrade all nodes"));
+        held.add_facts();
+        get(&held).unwrap();
+
+        let status =
+            v1::StatusResponse { problems: vec!["no leader".into()], ..Default::default() };
+        decode::<v1::StatusResponse>(STATUS.info, status.encode_to_vec().into()).unwrap_err();
     }
 }

@@ -17,12 +17,13 @@
 use std::time::Duration;
 
 use portwarden_proto::methods::{self, Effect};
-use portwarden_proto::{Reason, add_missing_facts, v1};
+use portwarden_proto::{Reason, v1};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Streaming};
 use uuid::Uuid;
 
 use crate::error::endpoint_error::EndpointErrors;
+use crate::error::old_node::{OLD_NODE, is_from_old_node};
 use crate::error::{AttemptError, classify};
 use crate::members::rotation::EndpointRotation;
 use crate::{Client, ClientError, Refused, Result};
@@ -230,12 +231,12 @@ impl Watch {
             }
             Ok(Err(status)) => Err(classify(status)),
             Ok(Ok(None)) => Err(ended("the node closed the stream".into())),
+            Ok(Ok(Some(message))) if is_from_old_node(&message) => Err(ended(OLD_NODE.into())),
             Ok(Ok(Some(message))) => Ok(self.take(message)),
         }
     }
 
-    fn take(&mut self, mut message: v1::WatchResponse) -> Option<WatchUpdate> {
-        add_missing_facts(&mut message);
+    fn take(&mut self, message: v1::WatchResponse) -> Option<WatchUpdate> {
         self.rotation.streamed();
         self.compacted = None;
         let v1::WatchResponse { revision, events, partial } = message;

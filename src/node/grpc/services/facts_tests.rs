@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use portwarden_proto::v1;
 use portwarden_proto::v1::allocation::{Discovery, State};
-use portwarden_proto::{add_missing_facts, v1};
 use portwarden_table::make::Ask as _;
 use portwarden_table::{
     self as table, Claim, Command, Holder, LeaseId, Outcome, Refusal, Token, WorkerSpec, apply,
@@ -89,39 +89,23 @@ impl Life {
     fn apply(&mut self, command: &Command) -> Result<Outcome, Refusal> {
         let (applied, events) = apply(&mut self.table, &make::ORIGIN, command);
         for event in events.iter() {
-            let event = watch_event(event, applied.revision, &self.table);
-
-            let allocation = event.allocation.as_ref().map(without_facts);
-            let events = vec![v1::WatchEvent { kind: None, allocation, ..event.clone() }];
-            let mut of_old_node = v1::WatchResponse { events, ..Default::default() };
-            add_missing_facts(&mut of_old_node);
-            assert_eq!(of_old_node.events[0], event, "{:?}", self.steps);
-
-            if let Some(shown) = event.allocation {
+            if let Some(shown) = watch_event(event, applied.revision, &self.table).allocation {
                 self.shown = shown;
             }
         }
         applied.outcome
     }
 
-    /// Checks the two responses that can report an end, also in their form of 0.7.0.
+    /// Checks the two responses that can report an end.
     fn check_response(&self, outcome: Outcome) {
-        let mut states = Vec::new();
-        if let Some(mut response) = Release::answer(0, outcome.clone(), &self.table)
-            && let Some(held) = response.allocation.take()
-        {
-            response.allocation = Some(without_facts(&held));
-            add_missing_facts(&mut response);
-            states.extend([held.state(), response.allocation.unwrap().state()]);
+        let released = Release::answer(0, outcome.clone(), &self.table);
+        let reported = ReportConflict::answer(0, outcome, &self.table);
+
+        let in_release = released.and_then(|response| response.allocation);
+        let in_report = reported.and_then(|response| response.allocation);
+        for held in in_release.into_iter().chain(in_report) {
+            assert_eq!(held.state(), self.shown.state(), "{:?}", self.steps);
         }
-        if let Some(mut response) = ReportConflict::answer(0, outcome, &self.table)
-            && let Some(held) = response.allocation.take()
-        {
-            response.allocation = Some(without_facts(&held));
-            add_missing_facts(&mut response);
-            states.extend([held.state(), response.allocation.unwrap().state()]);
-        }
-        assert!(states.iter().all(|state| *state == self.shown.state()), "{:?}", self.steps);
     }
 
     fn refuses_rival(&self) -> bool {
@@ -135,10 +119,6 @@ impl Life {
 
 fn claim_for_slot(name: &str, worker: &str) -> Claim {
     Claim { slot: Some(make::instance("web")), ..make::claim(name, worker).count(1) }
-}
-
-fn without_facts(held: &v1::Allocation) -> v1::Allocation {
-    v1::Allocation { state: None, fills_slot: None, discovery: None, ..held.clone() }
 }
 
 #[test]

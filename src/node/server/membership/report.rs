@@ -26,13 +26,12 @@ pub(crate) struct Report {
     pub live_leader: Option<NodeId>,
     /// How long the oldest write to the node's log has waited.
     pub disk_wait: Option<Duration>,
-    /// The rest of the response. Each of its problems has details, also if the node sent none.
+    /// The rest of the response.
     pub details: peer::ProbeResponse,
 }
 
 impl From<peer::ProbeResponse> for Report {
-    fn from(mut details: peer::ProbeResponse) -> Report {
-        details.fill_in_problem_details();
+    fn from(details: peer::ProbeResponse) -> Report {
         let role = match MemberState::from_name(&details.state) {
             Some(MemberState::Leader) => Role::Leader,
             Some(MemberState::Candidate) => Role::Candidate,

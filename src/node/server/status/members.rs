@@ -221,7 +221,11 @@ mod tests {
             let answer = peer::ProbeResponse {
                 state: "follower".into(),
                 live_leader: Some(1),
-                not_replicating: self.failures.iter().map(|(_, to, _)| (*to, "".into())).collect(),
+                not_replicating_details: self
+                    .failures
+                    .iter()
+                    .map(|(_, to, _)| (*to, Default::default()))
+                    .collect(),
                 ..Default::default()
             };
             let report = &Report::from(answer);

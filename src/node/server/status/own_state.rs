@@ -69,7 +69,6 @@ impl OwnState {
             digest: self.digests.latest().map(digests::to_proto),
             ..self.prober.own_state()
         }
-        .with_problem_texts()
     }
 
     /// Describes the members that are not healthy, if this node leads. They may respond to all

@@ -66,9 +66,9 @@ export function toWorker({ name, phase, phaseBefore, spec, gpus, ranges }) {
   };
 }
 
-/** A node of version 0.7.0 sends its problems only as text, without a subject and advice. */
 export function toStatus(json) {
-  const problems = json.problemDetails ?? (json.problems ?? []).map((text) => ({ text }));
+  if (json.problems && !json.problemDetails) throw new Error("the console needs nodes of 0.8.0 or later");
+  const problems = json.problemDetails ?? [];
   return { ...json, members: (json.members ?? []).map(toMember), problems, notes: json.notes ?? [] };
 }
 

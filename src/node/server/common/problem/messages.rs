@@ -5,7 +5,6 @@
 //! - Silence does not prove that a machine is off, and its programs may still use their GPUs. So a
 //!   command with `--force` always follows its condition (decision 48).
 //! - No advice deletes a data directory. It may have the only copy of an acknowledged change.
-//! - The console of version 0.7.0 searches the texts for some words. `tests.rs` lists them.
 
 use std::fmt;
 use std::time::Duration;
