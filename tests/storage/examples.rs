@@ -183,7 +183,7 @@ pub fn tables() -> Vec<(&'static str, State)> {
     ]
 }
 
-/// The table after a rise to feature level 10, which has used one revision, and these commands.
+/// The table after a rise of the feature level, which has used one revision, and these commands.
 fn state_after_rise(commands: &[Command]) -> State {
     let mut raised = samples::empty_state();
     raised.revision = Revision(1);

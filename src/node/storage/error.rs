@@ -14,9 +14,8 @@ const START_ANEW: &str = "to start anew, move the old data directory of every ma
                           `portwarden adopt` (\"Start anew\" in docs/guides/upgrades.md)";
 
 /// The remedy for data of a feature level that this build no longer supports.
-const THROUGH_0_7_0: &str = "with version 0.7.0, run `portwarden member set-feature-level 10`, \
-                             restart each node with `--snapshot-every 10`, make 50 writes, and \
-                             save a new backup (\"From 0.6.0\" in docs/guides/upgrades.md)";
+const THROUGH_0_8_0: &str = "with version 0.8.0, run `portwarden member set-feature-level 11` \
+                             (\"From 0.7.0\" in docs/guides/upgrades.md)";
 
 /// A problem with a data directory. Most messages name the affected file, and what the operator can
 /// do.
@@ -78,13 +77,13 @@ pub enum StoreError {
     /// build does not have.
     #[error(
         "the data has feature level {found}, this build needs at least {FEATURE_LEVEL_MIN}; \
-         {THROUGH_0_7_0}"
+         {THROUGH_0_8_0}"
     )]
     FeatureLevelTooOld { found: u32 },
     /// The cluster may have a supported level by now, but this node could still need older data.
     #[error(
         "{} has log entries or snapshots of feature level {found}, this build needs at least \
-         {FEATURE_LEVEL_MIN}, and has changed nothing; {THROUGH_0_7_0}",
+         {FEATURE_LEVEL_MIN}, and has changed nothing; {THROUGH_0_8_0}",
         .path.display()
     )]
     RetiredData { path: PathBuf, found: u32 },

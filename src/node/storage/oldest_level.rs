@@ -1,7 +1,7 @@
 //! The oldest feature level in a data directory, and the check that this build has its rules.
 //!
 //! A node needs the rules of everything in its directory, not only those of its current table.
-//! Suppose that a cluster was raised from level 9 to 10 at entry 500. Its node still needs level 9:
+//! Suppose that a cluster was raised from level 10 to 11 at entry 500. Its node needs level 10:
 //!
 //! - if one of its snapshots ends before entry 500, because it falls back on the older snapshot
 //!   when the newer one is damaged;
@@ -11,9 +11,9 @@
 //! Levels only rise, so the record stays true while any version of the program uses the directory.
 //! An empty directory has no record, because it can still join a cluster of any level.
 //!
-//! Version 0.7.0 wrote no record, so its directories are inspected once. sled writes to a database
-//! as soon as it opens it. A refused directory must stay unchanged, so the inspection reads a
-//! temporary copy of the log.
+//! A directory is inspected if its record is missing, as after a restore, or names a retired level.
+//! sled writes to a database as soon as it opens it. A refused directory must stay unchanged, so
+//! the inspection reads a temporary copy of the log.
 
 use std::fs::{self, File};
 use std::io;
@@ -282,7 +282,7 @@ mod tests {
         assert!(!temp.path().join(LOG_COPY).exists());
     }
 
-    /// Version 0.7.0 could still use the directory to join a cluster of the retired level.
+    /// The previous version could still use the directory to join a cluster of the retired level.
     #[test]
     fn empty_directory_gets_no_record() {
         let temp = tempfile::tempdir().unwrap();

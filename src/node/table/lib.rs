@@ -53,7 +53,7 @@
 //! - The resources of each vacancy are in service, and belong to no allocation or other vacancy.
 //! - A GPU UUID belongs to one worker, and so does a network namespace of a machine.
 //! - No two workers manage the same port at their own address. An overlap at an advertised address
-//!   can remain from feature level 10, but only an adoption then gives a port a second holder.
+//!   can remain from before 0.8.0, but only an adoption then gives a port a second holder.
 //!
 //! References:
 //!
@@ -108,7 +108,7 @@ pub use command::outcome::{Applied, Event, Events, Granted, Outcome};
 pub use command::properties::{Growth, Lane, Properties, Target};
 pub use command::refusal::{Denial, Refusal};
 pub use command::shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
-pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, FOR_GOOD_LEVEL};
+pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 pub use placement::explain::{Explanation, explain};
 pub use placement::gang::placement_order;
 pub use rules::apply::{EntryBudget, apply, settle};

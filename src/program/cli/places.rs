@@ -4,9 +4,6 @@ use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError};
 use portwarden_jobs::names::User;
 use portwarden_proto::{Precondition, v1};
-use portwarden_table::FOR_GOOD_LEVEL;
-
-use crate::output;
 
 /// Stops the place of an ended allocation or of a slot. Returns its full name if it has ended.
 pub async fn stop(
@@ -32,16 +29,4 @@ pub async fn stop(
 
 pub fn describe_end(name: &str) -> String {
     format!("ended the place that was kept for the restart of {name}")
-}
-
-/// Tells the user if the cluster ignores `--for-good`. The command itself reports an outage.
-pub async fn note_if_unsupported(client: &Client) {
-    if let Ok(v1::StatusResponse { feature_level: level @ 1..FOR_GOOD_LEVEL, .. }) =
-        client.status().await
-    {
-        output::note(&format!(
-            "--for-good needs feature level {FOR_GOOD_LEVEL}, and the cluster has {level}, so a \
-             slot keeps its place for half a minute; `portwarden status` shows how to raise it"
-        ));
-    }
 }

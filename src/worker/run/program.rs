@@ -168,7 +168,7 @@ pub fn program(
 }
 
 /// Checks each text that a program gets from its allocation. Nodes refuse other values, but their
-/// table can still have some from version 0.7.0.
+/// table can still have some from before 0.8.0.
 ///
 /// A command without placeholders is checked too, because it can pass a variable to `ssh`.
 fn check_words(held: &v1::Allocation) -> io::Result<()> {

@@ -32,7 +32,7 @@ fn data_of_an_older_format_is_refused_untouched() {
 
 #[test]
 fn data_of_a_retired_level_is_refused_untouched() {
-    assert_refused("0.6.0", &["feature level 9", "with version 0.7.0", "--snapshot-every"]);
+    assert_refused("0.7.0", &["feature level 10", "with version 0.8.0", "set-feature-level 11"]);
 }
 
 /// Passes the data directory and the backup of a release to each command that reads them.
@@ -61,9 +61,10 @@ fn assert_refused(release: &str, advice: &[&str]) {
     }
 }
 
+/// In a version without a new level, this shows only that the data is still usable afterwards.
 #[test]
 fn rise_of_the_level_drops_all_older_data_even_across_a_crash() {
-    let mut cluster = unpack(&Path::new(RELEASES).join("0.7.0.tar.gz"));
+    let mut cluster = unpack(&Path::new(RELEASES).join("0.8.0.tar.gz"));
     let dir = cluster.data_dir(0);
     let record = dir.join("oldest-level");
     cluster.spawn(0);

@@ -12,9 +12,7 @@ use portwarden_harness::checker::{Report, Rule, check};
 use portwarden_harness::history::{ClusterSize, Header, History, Nanos, Record};
 use portwarden_harness::linearizability::{Partition, SEARCH_TIMEOUT};
 use portwarden_proto::v1;
-use portwarden_table::{
-    Command, FEATURE_LEVEL, FEATURE_LEVEL_MIN, Leader, LeaseId, Millis, Sizing, State, apply,
-};
+use portwarden_table::{Command, FEATURE_LEVEL, Leader, LeaseId, Millis, Sizing, State, apply};
 
 const MS: Nanos = 1_000_000;
 const WITHIN: Millis = Millis(600_000);
@@ -507,8 +505,8 @@ fn rejects_execution_of_failed_request() {
 #[test]
 fn feature_level_rises_only_at_the_request_of_an_operator() {
     let history = |is_requested: bool| {
-        let mut s = Script { state: State::at_level(FEATURE_LEVEL_MIN), ..Script::new() };
-        s.records.push(Record::FirstLevel { at: 0, level: FEATURE_LEVEL_MIN });
+        let mut s = Script { state: State::at_level(FEATURE_LEVEL - 1), ..Script::new() };
+        s.records.push(Record::FirstLevel { at: 0, level: FEATURE_LEVEL - 1 });
         if is_requested {
             s.records.push(Record::RaisesLevel { at: 0, level: FEATURE_LEVEL });
         }

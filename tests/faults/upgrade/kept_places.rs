@@ -23,7 +23,7 @@ use crate::run::call_until_answered;
 
 const WORKER: &str = "restarting";
 const FIRST_TIME_MS: u64 = 20 * 3_600_000;
-/// Level 10 would count this shorter limit from the restart, and not from the start of the slot.
+/// This shorter limit must count from the start of the slot, and not from the restart.
 const RESTART_TIME_MS: u64 = 10 * 3_600_000;
 
 /// The slots before the rise, while all three servers run.
@@ -57,8 +57,8 @@ impl FilledSlots {
         self.job_on_last_gpu.check(caller).await
     }
 
-    /// Ends two servers. Level 10 keeps their places for only 30 s, so it must rise within that
-    /// time.
+    /// Ends two servers. The abandoned place lasts for only 30 s, so the level must rise within
+    /// that time.
     pub async fn vacate(self, caller: &mut Caller) -> Result<KeptPlaces, String> {
         let FilledSlots { servers, job_on_first_gpu, job_on_last_gpu } = self;
         let [outdated, steady, abandoned] = servers;

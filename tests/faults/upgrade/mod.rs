@@ -10,11 +10,12 @@
 //! third node     old  old  old  new  new  new
 //! feature level  old  old  old  old  old  new
 //! ```
+//!
+//! If this version has no new level, the command of the last stage changes nothing.
 
 mod kept_places;
 mod requests;
 mod reservation;
-mod shared_address;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -28,7 +29,6 @@ use rand::seq::SliceRandom as _;
 
 use self::kept_places::{FilledSlots, KeptPlaces};
 use self::reservation::Reservation;
-use self::shared_address::SharedAddress;
 use crate::rig::{Rig, succeed};
 use crate::run::AVAILABLE_WITHIN;
 
@@ -57,28 +57,25 @@ pub fn steps(nodes: usize, seed: u64) -> Vec<Step> {
 pub struct Situations<Slots> {
     caller: Caller,
     reservation: Reservation,
-    address: SharedAddress,
     slots: Slots,
 }
 
 impl Situations<FilledSlots> {
     pub async fn create(mut caller: Caller) -> Result<Self, String> {
         let reservation = Reservation::create(&mut caller).await?;
-        let address = SharedAddress::create(&mut caller).await?;
         let slots = FilledSlots::create(&mut caller).await?;
-        Ok(Situations { caller, reservation, address, slots })
+        Ok(Situations { caller, reservation, slots })
     }
 
     pub async fn check(&mut self) -> Result<(), String> {
         self.reservation.check(&mut self.caller).await?;
-        self.address.check(&mut self.caller).await?;
         self.slots.check(&mut self.caller).await
     }
 
     /// Raises the feature level while slots keep their places. Each situation is created before the
     /// rise and checked after it, so it has existed at that moment.
     pub async fn raise_level(self, rig: &Rig) -> Result<Situations<KeptPlaces>, String> {
-        let Situations { mut caller, reservation, address, slots } = self;
+        let Situations { mut caller, reservation, slots } = self;
 
         let slots = slots.vacate(&mut caller).await?;
         raise_level(rig).await?;
@@ -86,22 +83,18 @@ impl Situations<FilledSlots> {
         let checked = slots.check_after_rise(&mut caller).await;
         checked.map_err(|why| format!("no place was kept at the rise of the level: {why}"))?;
         reservation.check(&mut caller).await?;
-        address.check(&mut caller).await?;
-        rig.recorder
-            .fault("the level rose with kept places, waiting requests and a shared address");
-        Ok(Situations { caller, reservation, address, slots })
+        rig.recorder.fault("the level is the newest, with kept places and waiting requests");
+        Ok(Situations { caller, reservation, slots })
     }
 }
 
 impl Situations<KeptPlaces> {
     /// Checks that the rules of the new level apply to the old state, until no request waits.
     pub async fn finish(self) -> Result<(), String> {
-        let Situations { mut caller, reservation, address, slots } = self;
+        let Situations { mut caller, reservation, slots } = self;
 
         reservation.check(&mut caller).await?;
         reservation.finish(&mut caller).await?;
-        address.check(&mut caller).await?;
-        address.finish(&mut caller).await?;
         slots.finish(&mut caller).await
     }
 }

@@ -20,7 +20,7 @@ use portwarden_runner::releases::{RELEASES, baseline, prepare_for_data, tar, unp
 use portwarden_runner::spawned::{Spawned, free_ports, server};
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::{get, wait_until_bound};
-use portwarden_table::FEATURE_LEVEL;
+use portwarden_table::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use serde_json::Value;
 
 const LEASE_TTL: &str = "10s";
@@ -381,6 +381,26 @@ fn continue_with_data(mut cluster: Cluster) {
     assert_kept(&cluster);
     let restored = restored(&cluster, &cluster.dir().join("backup.snap"), 1);
     same_holdings(&restored.list(), &cluster.list());
+}
+
+/// Follows the advice with which this version refuses the data of a retired level.
+#[test]
+#[ignore = "needs the baseline: scripts/upgrade-test"]
+fn baseline_makes_the_data_of_a_retired_level_usable() {
+    let mut cluster = unpack(&Path::new(RELEASES).join("refused/0.7.0.tar.gz"));
+    start(&mut cluster, 0, &baseline());
+    cluster.leader();
+
+    cluster.line(&format!("member set-feature-level {FEATURE_LEVEL_MIN}")).ok();
+    wait_for("the node to drop its older data", || {
+        cluster.log(0).contains("dropped the log entries and snapshots").then_some(())
+    });
+    let backup = cluster.dir().join("backup.snap");
+    std::fs::remove_file(&backup).expect("the old backup");
+    cluster.line(&format!("snapshot save {}", backup.display())).ok();
+    cluster.kill(0);
+
+    continue_with_data(cluster);
 }
 
 /// Opens the archive of each release, and data that the baseline has just written. With

@@ -5,7 +5,7 @@ use std::fmt;
 
 use baseline_table::{
     Allocation, Applied, Command, Departure, Event, Millis, QueueRecord, Refusal, Request,
-    RunTimes, Standing, State, Status, StopCause,
+    Standing, State, Status, StopCause,
 };
 use strum::VariantArray;
 
@@ -42,16 +42,20 @@ enum Situation {
     VacancyLeft,
     VacancyExpired,
     VacancyDisplaced,
+    VacancyGivenUp,
+    VacancyProlonged,
     RefusalForVacancy,
     Restart,
     RestartFromQueue,
     RestartWithTimeLimit,
+    OperatorTimeSet,
     HorizonGrown,
     ConfirmedAsStarting,
     AdoptedAsStarting,
     ReadyAfterStarting,
     AdoptionWithQueue,
     AgentRestarted,
+    RefusalForOverlap,
     AccessTokenChanged,
     CertificatesChanged,
     SizingChanged,
@@ -63,7 +67,7 @@ enum Situation {
     AllocationOfEarlierLevel,
     RequestOfEarlierLevel,
     HorizonOfEarlierLevel,
-    RunTimesOfEarlierLevel,
+    GrantBesideRival,
 }
 
 #[derive(Default)]
@@ -91,17 +95,26 @@ impl Coverage {
     /// Counts the changes of a command that have no event.
     pub fn count_change(&mut self, before: &State, after: &State) {
         for vacancy in after.vacancies() {
-            self.count_if(!before.vacancies().any(|old| old == vacancy), Situation::VacancyLeft);
+            match before.vacancies().find(|old| old.ended == vacancy.ended) {
+                Some(old) => self.count_if(old.until < vacancy.until, Situation::VacancyProlonged),
+                None => self.count(Situation::VacancyLeft),
+            }
         }
 
         for vacancy in before.vacancies() {
             let has_slot = |held: &Allocation| held.claim.slot.as_ref() == Some(vacancy.slot());
-            let continues = after.vacancies().any(|new| new == vacancy)
+            let continues = after.vacancies().any(|new| new.ended == vacancy.ended)
                 || after.allocations_after(None).any(|held| has_slot(held));
             let is_due = vacancy.until <= after.clock().now;
             self.count_if(!continues && is_due, Situation::VacancyExpired);
             self.count_if(!continues && !is_due, Situation::VacancyDisplaced);
         }
+
+        let operator_times = |state: &State| {
+            let all = state.allocations_after(None);
+            all.filter(|held| held.extensions.operator_time.is_some()).count()
+        };
+        self.count_if(operator_times(after) > operator_times(before), Situation::OperatorTimeSet);
 
         let longest = |state| horizons(state).fold(Millis(HOUR_MS), Millis::max);
         self.count_if(longest(after) > longest(before), Situation::HorizonGrown);
@@ -112,10 +125,6 @@ impl Coverage {
         self.add(Situation::AllocationOfEarlierLevel, state.allocation_count());
         self.add(Situation::RequestOfEarlierLevel, state.queue_len());
         self.add(Situation::HorizonOfEarlierLevel, horizons(state).count());
-        for worker in state.workers_after(None) {
-            let has_run_times = worker.gpu_run_times != RunTimes::default();
-            self.count_if(has_run_times, Situation::RunTimesOfEarlierLevel);
-        }
     }
 
     pub fn count_snapshot(&mut self, state: &State) {
@@ -147,6 +156,7 @@ impl Coverage {
             Refusal::SlotFilled { .. } => self.count(Situation::SlotAlreadyFilled),
             Refusal::SlotAwaited { .. } => self.count(Situation::SlotAlreadyAwaited),
             Refusal::ReservedForRestart { .. } => self.count(Situation::RefusalForVacancy),
+            Refusal::AddressTaken { .. } => self.count(Situation::RefusalForOverlap),
             Refusal::Overloaded => self.count(Situation::EntryOverloaded),
             _ => {}
         }
@@ -186,6 +196,7 @@ impl Coverage {
             Event::CertificatesRecorded(_) | Event::CertificatesRevoked(_) => {
                 self.count(Situation::CertificatesChanged)
             }
+            Event::VacancyEnded(_) => self.count(Situation::VacancyGivenUp),
             Event::Sizing(_) => self.count(Situation::SizingChanged),
             Event::Released { allocation, .. } => {
                 let age = now.since(allocation.grant.clock);
@@ -208,6 +219,10 @@ impl Coverage {
         self.count_if(held.grant.backfilled, Situation::Backfill);
         self.count_if(held.claim.adopt.is_some() && has_queue, Situation::AdoptionWithQueue);
         self.count_if(held.is_starting(), Situation::AdoptedAsStarting);
+
+        let has_rival =
+            before.worker(&held.worker).is_some_and(|on| before.overlaps_of(on).next().is_some());
+        self.count_if(has_rival && !held.ports.is_empty(), Situation::GrantBesideRival);
 
         if held.extensions.restart.is_some() {
             self.count(Situation::Restart);

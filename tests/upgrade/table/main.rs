@@ -109,7 +109,7 @@ fn compare_log(seed: u64, coverage: &mut Coverage) {
 fn raised_baseline(log: &mut RandomLog) -> baseline::replica::Replica {
     let mut replica = baseline::replica::Replica::at_level(FEATURE_LEVEL_MIN);
     for count in 0.. {
-        // The raise converts a reservation, so it waits for one.
+        // The levels differ in where a request reserves, so the rise waits for a reservation.
         let has_reservation = replica.state.requests().any(|head| head.reservation().is_some());
         if count >= COMMANDS_AT_LOWEST_LEVEL && has_reservation {
             break;

@@ -10,7 +10,7 @@ use portwarden_identity::Principal;
 use portwarden_listener::caps::ACCOUNT_BATCH_RESPONSE_MAX_BYTES;
 use portwarden_proto::batch::Size;
 use portwarden_proto::{methods, v1};
-use portwarden_server::{CallError, Node, Table, Written, request_trace};
+use portwarden_server::{CallError, Table, Written, request_trace};
 use portwarden_table::{Command, FEATURE_LEVEL_MIN, InstanceName, Invalid, Millis, Outcome};
 use tonic::{Code, Status};
 use v1::batch_command::Command as CommandMessage;
@@ -18,10 +18,7 @@ use v1::batch_result::Answer;
 
 use super::allocator::{Allocate, Attach, Claims, Confirm, Get, Release, ReportConflict};
 use super::convert::{self, Lookup};
-use super::method::{
-    Encoded, Method, Read as _, Reply, Write, denial_of, for_cluster, required_level, respond,
-    validated,
-};
+use super::method::{Encoded, Method, Read as _, Reply, Write, denial_of, respond, validated};
 use super::state::Services;
 use crate::api::Context;
 use crate::errors::{self, Failure};
@@ -81,7 +78,7 @@ impl Method for Batch {
     fn feature_level(batch: &ParsedBatch) -> u32 {
         let levels = batch.commands.iter().map(|command| match command {
             ParsedCommand::Allocate(claims) => claims.feature_level(),
-            ParsedCommand::Write(command) => required_level(command),
+            ParsedCommand::Write(command) => command.properties().feature_level,
             ParsedCommand::Read(_) | ParsedCommand::Rejected(_) => FEATURE_LEVEL_MIN,
         });
         levels.max().unwrap_or(FEATURE_LEVEL_MIN)
@@ -102,7 +99,7 @@ impl Method for Batch {
         let caller = context.caller.principal();
         let within = node.confirm_within();
 
-        let writes = commands.iter().filter_map(|command| command.write(node, within)).collect();
+        let writes = commands.iter().filter_map(|command| command.write(within)).collect();
         let has_reads = commands.iter().any(ParsedCommand::is_read);
         let (applied, read) = future::join(node.propose_all(writes, caller, deadline), async {
             match Self::route(batch) {
@@ -167,10 +164,10 @@ impl ParsedCommand {
 
     /// Returns the command to propose, if this is a write. `within` is the leader's default for the
     /// confirm deadline.
-    fn write(&self, node: &Node, within: Millis) -> Option<Command> {
+    fn write(&self, within: Millis) -> Option<Command> {
         match self {
             ParsedCommand::Allocate(claims) => Some(claims.command(within)),
-            ParsedCommand::Write(command) => Some(for_cluster(node, command)),
+            ParsedCommand::Write(command) => Some(command.clone()),
             ParsedCommand::Read(_) | ParsedCommand::Rejected(_) => None,
         }
     }

@@ -154,7 +154,7 @@ struct WriteCall {
 #[tonic::async_trait]
 impl ParsedCall<Services> for WriteCall {
     fn feature_level(&self) -> u32 {
-        required_level(&self.command)
+        self.command.properties().feature_level
     }
 
     fn denial(&self, caller: &Principal) -> Option<&'static str> {
@@ -162,25 +162,7 @@ impl ParsedCall<Services> for WriteCall {
     }
 
     async fn run(&self, services: &Services, context: &Context) -> Result<Bytes, Failure> {
-        let node = services.node();
-        propose(node, for_cluster(node, &self.command), context, self.answer).await
-    }
-}
-
-/// The feature level below which a request for the command is refused.
-pub(super) fn required_level(command: &Command) -> u32 {
-    match command.properties().feature_level {
-        FEATURE_LEVEL_MIN => FEATURE_LEVEL_MIN,
-        _ => command.at_level(FEATURE_LEVEL_MIN).properties().feature_level,
-    }
-}
-
-/// Adapts a command to the feature level of the cluster. Most commands need no look at the table,
-/// which would wait while an entry is applied.
-pub(super) fn for_cluster(node: &Node, command: &Command) -> Command {
-    match command.properties().feature_level {
-        FEATURE_LEVEL_MIN => command.clone(),
-        _ => command.at_level(node.with_state(|state| state.feature_level)),
+        propose(services.node(), self.command.clone(), context, self.answer).await
     }
 }
 

@@ -178,7 +178,7 @@ mod tests {
         };
         assert!(read(FEATURE_LEVEL_MIN).is_ok());
         let error = read(FEATURE_LEVEL_MIN - 1).unwrap_err();
-        assert!(error.contains("--snapshot-every"), "{error}");
+        assert!(error.contains("set-feature-level"), "{error}");
     }
 
     #[test]

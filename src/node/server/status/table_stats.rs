@@ -331,14 +331,15 @@ mod tests {
 
     #[test]
     fn overlap_at_an_advertised_address_is_a_problem_until_the_ranges_are_separate() {
-        let mut state = State::at_level(10);
+        let mut state = State::default();
         let advertise = |state: &mut State, name: &str, first: u16| {
             let spec = make::spec(&[("service", first, first + 9)], &[]);
             let advertise_address = "203.0.113.5".into();
             done(state, make::register(name, WorkerSpec { advertise_address, ..spec }));
         };
         advertise(&mut state, "a", 40_000);
-        advertise(&mut state, "b", 40_009);
+        done(&mut state, make::register("b", make::spec(&[("service", 40_009, 40_018)], &[])));
+        make::force_advertise(&mut state, "b", "203.0.113.5");
 
         let problems = TableStats::of(&state).problems();
         let [Problem::RangesOverlap { count: 2, worker, rival }] = &problems[..] else {

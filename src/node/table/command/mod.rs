@@ -18,7 +18,6 @@ use portwarden_identity::Principal;
 use strum::{IntoStaticStr, VariantNames};
 
 use self::arguments::{Actor, Checkpoint, ReclaimReason, ReleaseFacts, StopKind, SuspectGpu};
-use crate::levels::FOR_GOOD_LEVEL;
 use crate::state::access_tokens::TokenHash;
 use crate::state::certificates::CertificateRecord;
 use crate::state::worker::WorkerPhase;
@@ -361,20 +360,6 @@ impl Command {
     /// The name of the variant in snake case, for metrics and traces.
     pub fn kind(&self) -> &'static str {
         self.into()
-    }
-
-    /// Returns the command that a cluster at this feature level gets instead. A release or a stop
-    /// must not fail only because it cannot be for good, since the vacancy soon expires anyway.
-    pub fn at_level(&self, level: u32) -> Command {
-        match self.clone() {
-            Command::ReleaseForGood { name, facts } if level < FOR_GOOD_LEVEL => {
-                Command::Release { name, facts }
-            }
-            Command::StopForGood { name, token, reason, kind } if level < FOR_GOOD_LEVEL => {
-                Command::Stop { name, token, reason, kind }
-            }
-            command => command,
-        }
     }
 
     /// The facts of a release of either kind.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::Command;
 use super::refusal::Refusal;
-use crate::levels::{FEATURE_LEVEL_MIN, FOR_GOOD_LEVEL};
+use crate::levels::FEATURE_LEVEL_MIN;
 use crate::values::claim::Claim;
 use crate::values::names::{InstanceName, Leader, LeaseId, Uid, WorkerName};
 
@@ -210,7 +210,6 @@ impl Command {
             Command::RegisterWorker { spec, .. } => spec.extensions.feature_level(),
             Command::UpdateWorker { patch, .. } => patch.extensions.feature_level(),
             Command::SetQuota { quota, .. } => quota.extensions.feature_level(),
-            Command::ReleaseForGood { .. } | Command::StopForGood { .. } => FOR_GOOD_LEVEL,
             _ => FEATURE_LEVEL_MIN,
         }
     }

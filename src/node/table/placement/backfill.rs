@@ -22,7 +22,6 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 
 use super::budget::Budget;
-use crate::levels::ALL_RESOURCES_LEVEL;
 use crate::state::State;
 use crate::state::worker::Worker;
 use crate::values::allocation::Allocation;
@@ -57,17 +56,13 @@ impl State {
     /// Whether the request has more than ports. All other resources are costly to keep idle in a
     /// reservation.
     pub(crate) fn has_horizon(&self, head: &Request) -> bool {
-        if self.feature_level < ALL_RESOURCES_LEVEL {
-            return head.claims.iter().any(|claim| claim.gpus.is_some() || claim.cpus > 0);
-        }
         !head.claims.iter().all(|claim| claim.has_only_ports())
     }
 
     /// Whether the holder has taken CPUs from the head's reservation, as a claim with GPUs may. The
     /// head then overcommits them, because an endless series of such holders would starve it.
     pub(crate) fn has_taken_cpus_from(&self, head: &Request, held: &Allocation) -> bool {
-        self.feature_level >= ALL_RESOURCES_LEVEL
-            && !head.wants_gpus()
+        !head.wants_gpus()
             && !held.gpus.is_empty()
             && matches!(head.standing, Standing::Reserved(since) if held.grant.gang > since)
             && head.reserved_on(&held.worker).next().is_some()
@@ -140,14 +135,10 @@ impl State {
             found.extend(ports.filter_map(|port| staying(worker.pool_of(port)?.holder(port)?)));
 
             for kind in Counted::ALL {
-                let holders = worker.allocations.keys().filter_map(staying);
-                if self.feature_level < ALL_RESOURCES_LEVEL {
-                    found.extend(counted_obstacles_at_level_10(worker, kind, &claims, holders));
-                    continue;
-                }
-
-                let holders = holders
-                    .filter(|held| kind != Counted::Cpus || !self.has_taken_cpus_from(head, held));
+                let holders =
+                    worker.allocations.keys().filter_map(staying).filter(|held| {
+                        kind != Counted::Cpus || !self.has_taken_cpus_from(head, held)
+                    });
                 found.extend(counted_obstacles(worker, kind, &claims, holders, &restarting));
             }
         }
@@ -250,22 +241,4 @@ fn counted_obstacles<'a>(
     let own = claims.iter().filter(|other| is_alike(other));
     let wanted: u64 = own.map(|other| worker.need_of(other, kind)).sum();
     if taken + wanted > worker.spec.total(kind) { holders } else { Vec::new() }
-}
-
-/// Like [`counted_obstacles`], but only for the largest claim, and without restarts.
-fn counted_obstacles_at_level_10<'a>(
-    worker: &Worker,
-    kind: Counted,
-    claims: &[&Arc<Claim>],
-    holders: impl Iterator<Item = &'a Allocation>,
-) -> Vec<&'a Allocation> {
-    let lacking = claims.iter().filter(|claim| worker.lacking(claim).contains(&kind));
-    let Some(claim) = lacking.max_by_key(|claim| worker.need_of(claim, kind)) else {
-        return Vec::new();
-    };
-
-    let holders =
-        holders.filter(|held| worker.competes_for(kind, claim, &held.claim)).collect_vec();
-    let taken: u64 = holders.iter().map(|held| worker.need_of(&held.claim, kind)).sum();
-    if taken + worker.need_of(claim, kind) > worker.spec.total(kind) { holders } else { Vec::new() }
 }

@@ -21,7 +21,6 @@ use super::spread::{self, Spread};
 use super::worker_copies::{Names, candidates_for, have_ports, place_among, suitable, usable_gpus};
 use crate::command::refusal::Refusal;
 use crate::command::shortage::Shortage;
-use crate::levels::{ALL_RESOURCES_LEVEL, PRUNED_SEARCH_LEVEL};
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::state::State;
 use crate::state::worker::{Gpu, Worker, WorkerPhase};
@@ -198,8 +197,7 @@ impl<'a> QueueSearch<'a> {
     /// skips the remaining reservations once no GPU has room. Hundreds of passed-over heads can
     /// have reserved the same GPU, and each of them would otherwise examine all earlier ones.
     fn view_to_fit<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
-        let may_skip = self.state.feature_level >= PRUNED_SEARCH_LEVEL
-            && self.claims.iter().all(|claim| claim.gpus.is_some());
+        let may_skip = self.claims.iter().all(|claim| claim.gpus.is_some());
         let is_full = |view: &Worker| !view.gpus.iter().any(|gpu| view.has_room_on(gpu));
         self.view_until(worker, |view| may_skip && is_full(view), budget)
     }
@@ -257,8 +255,7 @@ impl<'a> QueueSearch<'a> {
 
     /// The waiting request of this search, if it has CPUs but no GPUs.
     fn head_without_gpus(self) -> Option<&'a Request> {
-        if self.state.feature_level < ALL_RESOURCES_LEVEL
-            || self.claims.iter().any(|claim| claim.gpus.is_some())
+        if self.claims.iter().any(|claim| claim.gpus.is_some())
             || self.claims.iter().all(|claim| claim.cpus == 0)
         {
             return None;

@@ -20,7 +20,6 @@ use std::sync::Arc;
 use itertools::Either;
 
 use super::budget::{Budget, LOOKUP_STEPS};
-use crate::levels::SPREAD_LEVEL;
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::state::State;
 use crate::state::servers::{ServerCounts, Service};
@@ -38,8 +37,7 @@ pub(crate) struct Spread {
 impl Spread {
     /// Returns `None` if no claim has this preference.
     pub(crate) fn of(state: &State, owner: &Owner, claims: &[Arc<Claim>]) -> Option<Spread> {
-        let applies = state.feature_level >= SPREAD_LEVEL
-            && claims.iter().any(|claim| claim.placement.policy() == Policy::Spread);
+        let applies = claims.iter().any(|claim| claim.placement.policy() == Policy::Spread);
         applies.then(|| Spread { owner: owner.clone(), servers: state.indexes.servers.clone() })
     }
 

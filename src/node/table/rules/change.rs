@@ -7,7 +7,6 @@ use portwarden_identity::{Principal, Role};
 
 use crate::command::outcome::{Event, Events, Outcome};
 use crate::command::refusal::Refusal;
-use crate::levels::RETURNED_HOLDER_LEVEL;
 use crate::limits::OPERATOR_RESERVE_DIVISOR;
 use crate::placement::budget::Budget;
 use crate::state::State;
@@ -125,8 +124,7 @@ impl Change<'_> {
         self.events.push(Event::Changed(allocation.clone()));
 
         // A head may have reserved behind the allocation only because it was about to end.
-        let has_returned = was_leaving && !allocation.is_leaving();
-        if has_returned && self.state.feature_level >= RETURNED_HOLDER_LEVEL {
+        if was_leaving && !allocation.is_leaving() {
             self.schedule_around(&allocation);
         }
         allocation

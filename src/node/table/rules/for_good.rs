@@ -35,7 +35,6 @@ use super::change::Change;
 use crate::command::arguments::{ReleaseFacts, Releaser, StopKind};
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
-use crate::levels::FOR_GOOD_LEVEL;
 use crate::values::allocation::Allocation;
 use crate::values::lifecycle::StopCause;
 use crate::values::names::{InstanceName, Token};
@@ -156,10 +155,6 @@ impl Change<'_> {
 
     /// With a token, finds only the vacancy of the allocation with this name and token.
     fn find_vacancies(&mut self, name: &InstanceName, token: Option<Token>) -> Vec<Arc<Vacancy>> {
-        if self.state.feature_level < FOR_GOOD_LEVEL {
-            return Vec::new();
-        }
-
         let mut found = self.state.vacancies_named(name).cloned().collect_vec();
         self.work += found.len() as u64;
         if let Some(token) = token {

@@ -38,13 +38,12 @@ use itertools::Itertools as _;
 
 use super::change::Change;
 use crate::command::outcome::Event;
-use crate::levels::ONE_SERVER_LEVEL;
 use crate::limits::{EXPIRIES_PER_TICK_MAX, VACANCY_TTL_MS};
 use crate::placement::decision::Grantee;
 use crate::state::State;
 use crate::values::allocation::{Allocation, HeldGpu, ReleaseReason};
 use crate::values::claim::Claim;
-use crate::values::clock::{Restart, TimeLimit};
+use crate::values::clock::Restart;
 use crate::values::lifecycle::StopCause;
 use crate::values::names::Millis;
 use crate::values::place::Place;
@@ -157,9 +156,7 @@ impl Change<'_> {
             return;
         }
 
-        if self.state.feature_level < ONE_SERVER_LEVEL {
-            new.limit = limit_at_level_10(old.limit, new.limit);
-        } else if let Some(continued) = time.and_then(|time| old.continued_limit(time)) {
+        if let Some(continued) = time.and_then(|time| old.continued_limit(time)) {
             new.limit = Some(continued);
             new.extensions.operator_time = old.extensions.operator_time;
         }
@@ -298,11 +295,4 @@ pub(super) fn continue_limit_of_gpus(new: &mut Allocation, open: &[Arc<Vacancy>]
             new.limit = Some(continued);
         }
     }
-}
-
-/// Continues the old limit with the longer of the two times, unless the claim's own ends earlier.
-fn limit_at_level_10(old: Option<TimeLimit>, own: Option<TimeLimit>) -> Option<TimeLimit> {
-    let (Some(old), Some(own)) = (old, own) else { return old.or(own) };
-    let continued = TimeLimit { time: own.time.max(old.time), ..old };
-    Some(if continued.ends() <= own.ends() { continued } else { own })
 }

@@ -24,7 +24,6 @@ use super::change::Change;
 use super::release::check_not_released;
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
-use crate::levels::ONE_SERVER_LEVEL;
 use crate::limits::EXPIRIES_PER_TICK_MAX;
 use crate::state::State;
 use crate::values::allocation::Allocation;
@@ -125,7 +124,7 @@ impl Change<'_> {
         let priority = priority.unwrap_or(held.priority);
 
         let mut extensions = held.extensions.clone();
-        if time.is_some() && held.is_restartable() && self.state.feature_level >= ONE_SERVER_LEVEL {
+        if time.is_some() && held.is_restartable() {
             if self.is_by_operator() {
                 extensions.operator_time = time;
             } else if limit != held.limit {

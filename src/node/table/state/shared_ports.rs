@@ -1,6 +1,6 @@
 //! Workers whose ranges overlap at one address, such as two machines behind a router (decision 57).
 //!
-//! The table refuses such an overlap. But feature level 10 has accepted it for advertised
+//! The table refuses such an overlap. But versions before 0.8.0 have accepted it for advertised
 //! addresses, so a table can still contain one. These workers are *rivals*. Each of them stays in
 //! use, and gets only those ports that no rival has.
 //!
@@ -22,7 +22,6 @@ use super::State;
 use super::addresses::Site;
 use super::indexes::{advertised_sites, sites};
 use super::worker::Worker;
-use crate::levels::PUBLISHED_ADDRESS_LEVEL;
 use crate::values::names::WorkerName;
 use crate::values::worker_spec::{RangeSpec, WorkerSpec};
 
@@ -36,10 +35,6 @@ impl State {
         name: &WorkerName,
         spec: &'a WorkerSpec,
     ) -> Option<(&'a str, &'a RangeSpec, &'a Site)> {
-        if self.feature_level < PUBLISHED_ADDRESS_LEVEL {
-            return None;
-        }
-
         let old = self.worker(name);
         let had: Vec<_> = old.iter().flat_map(|old| own_sites(old)).collect();
         for address in [&spec.address, &spec.advertise_address] {
@@ -57,7 +52,7 @@ impl State {
         None
     }
 
-    /// The ranges of other workers that overlap with those of this one, at any feature level.
+    /// The ranges of other workers that overlap with those of this one.
     pub fn overlaps_of<'a>(&'a self, worker: &'a Worker) -> impl Iterator<Item = &'a Site> {
         let contested = &self.indexes.contested_addresses;
         let own = if contested.is_empty() { Vec::new() } else { own_sites(worker) };
@@ -71,9 +66,7 @@ impl State {
 
     /// The overlaps that restrict the grants on a worker.
     pub(crate) fn rivals_of<'a>(&'a self, name: &WorkerName) -> Vec<&'a Site> {
-        if self.indexes.contested_addresses.is_empty()
-            || self.feature_level < PUBLISHED_ADDRESS_LEVEL
-        {
+        if self.indexes.contested_addresses.is_empty() {
             return Vec::new();
         }
         self.worker(name).into_iter().flat_map(|worker| self.overlaps_of(worker)).collect()

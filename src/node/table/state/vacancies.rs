@@ -11,7 +11,6 @@ use itertools::Itertools as _;
 
 use super::State;
 use super::worker::{Worker, WorkerPhase};
-use crate::levels::ONE_SERVER_LEVEL;
 use crate::limits::FAILED_STARTS_TIMEOUT_MS;
 use crate::values::allocation::{Allocation, HeldGpu};
 use crate::values::claim::Claim;
@@ -113,8 +112,7 @@ impl State {
     /// has already used that time.
     pub(crate) fn has_time_left(&self, old: &Allocation, time: Option<Millis>) -> bool {
         let limit = time.and_then(|time| old.continued_limit(time));
-        self.feature_level < ONE_SERVER_LEVEL
-            || limit.is_none_or(|limit| self.clock.now < limit.ends())
+        limit.is_none_or(|limit| self.clock.now < limit.ends())
     }
 
     /// Like [`State::has_time_left`], for a waiting request.
@@ -124,12 +122,9 @@ impl State {
         self.has_time_left(old, time)
     }
 
-    /// The request of the same owner that waits for the slot of a vacancy. Below
-    /// [`ONE_SERVER_LEVEL`], a vacancy does not depend on it.
+    /// The request of the same owner that waits for the slot of a vacancy.
     pub(crate) fn request_for(&self, vacancy: &Vacancy) -> Option<&Arc<Request>> {
-        let request = self.queue.for_slot(vacancy.slot())?;
-        let counts = self.feature_level >= ONE_SERVER_LEVEL && request.owner == vacancy.ended.owner;
-        counts.then_some(request)
+        self.queue.for_slot(vacancy.slot()).filter(|request| request.owner == vacancy.ended.owner)
     }
 
     /// Whether the request is the restart that the vacancy is kept for.

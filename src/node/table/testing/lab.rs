@@ -104,12 +104,8 @@ pub fn job_id(name: &InstanceName) -> usize {
 
 impl Lab {
     pub fn new(machines: u32, gpus: u32) -> Lab {
-        Lab::at_level(FEATURE_LEVEL, machines, gpus)
-    }
-
-    pub fn at_level(feature_level: u32, machines: u32, gpus: u32) -> Lab {
         let mut lab = Lab {
-            state: State::at_level(feature_level),
+            state: State::default(),
             now: 0,
             jobs: Vec::new(),
             running: BTreeMap::new(),

@@ -647,6 +647,13 @@ pub fn rebuilt(state: &State) -> Result<State, String> {
     builder.finish()
 }
 
+/// Sets an advertised address without a check, so that ranges can overlap as they did before 0.8.0.
+pub fn force_advertise(state: &mut State, name: &str, address: &str) {
+    let old = state.worker(&worker(name)).unwrap();
+    let spec = WorkerSpec { advertise_address: address.into(), ..WorkerSpec::clone(&old.spec) };
+    state.put_worker(old.with_spec(spec, state.revision));
+}
+
 /// Makes a release or a stop one for good.
 pub fn for_good(command: Command) -> Command {
     match command {

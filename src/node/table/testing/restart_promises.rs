@@ -90,17 +90,13 @@ fn is_restart_at(state: &State, request: &Request, vacancy: &Vacancy, now: Milli
         request.time.into_iter().chain(quota.max_time.filter(|_| request.wants_gpus())).min();
     request.owner == vacancy.ended.owner
         && request.slots().any(|slot| slot == vacancy.slot())
-        && (is_level_10(state) || !is_used_up(&vacancy.ended, time, now))
+        && !is_used_up(&vacancy.ended, time, now)
 }
 
 /// Whether a restart of `old` with this time limit would have no time left.
 fn is_used_up(old: &Allocation, time: Option<Millis>, now: Millis) -> bool {
     let (Some(limit), Some(time)) = (old.limit, time) else { return false };
     now.since(limit.starts) >= time.max(old.extensions.operator_time.unwrap_or_default())
-}
-
-fn is_level_10(state: &State) -> bool {
-    state.feature_level == 10
 }
 
 fn request_of<'a>(state: &'a State, vacancy: &Vacancy) -> Option<&'a Arc<Request>> {
@@ -111,7 +107,7 @@ fn request_of<'a>(state: &'a State, vacancy: &Vacancy) -> Option<&'a Arc<Request
 /// The expiry that a vacancy of `before` must have once the clock shows `now`.
 fn due_until(before: &State, vacancy: &Vacancy, now: Millis) -> Millis {
     let (ended, step) = (&vacancy.ended, now.since(before.clock().now));
-    let request = request_of(before, vacancy).filter(|_| step.0 > 0 && !is_level_10(before));
+    let request = request_of(before, vacancy).filter(|_| step.0 > 0);
     let (Some(request), Some(worker)) = (request, before.worker(&ended.worker)) else {
         return vacancy.until;
     };
@@ -134,8 +130,7 @@ pub(super) fn kept_for<'a>(
     request: &'a Request,
 ) -> impl Iterator<Item = &'a Arc<Vacancy>> {
     let now = state.clock().now;
-    let all = state.vacancies().filter(|_| !is_level_10(state));
-    all.filter(move |vacancy| is_restart_at(state, request, vacancy, now))
+    state.vacancies().filter(move |vacancy| is_restart_at(state, request, vacancy, now))
 }
 
 /// Whether the allocation comes from a waiting restart that may use the vacancy: that of another
@@ -233,15 +228,11 @@ fn check_grant(before: &State, vacancy: &Vacancy, held: &Allocation) -> Result<(
         |gpu: &HeldGpu| gpu.exclusive && held.gpus.iter().any(|new| new.index == gpu.index);
     let takes_gpu = held.worker == old.worker && old.gpus.iter().any(is_taken);
     let keeps_start = match (old.limit, held.limit) {
-        (Some(old), Some(new)) if is_level_10(before) => {
-            new.starts == old.starts || new.ends() <= old.ends()
-        }
-        (Some(_), None) => !is_level_10(before),
         (Some(limit), Some(new)) => {
             let extension = old.extensions.operator_time.unwrap_or_default();
             new.starts <= limit.starts || new.ends().0 <= limit.starts.0 + extension.0
         }
-        (None, _) => true,
+        _ => true,
     };
 
     if is_in_slot(vacancy, held) && held.extensions.restart.is_some() {
@@ -253,7 +244,7 @@ fn check_grant(before: &State, vacancy: &Vacancy, held: &Allocation) -> Result<(
 
     let is_new_arrival = is_in_slot(vacancy, held);
     let time = held.limit.map(|limit| limit.time);
-    if is_new_arrival && (is_level_10(before) || !is_used_up(old, time, before.clock().now)) {
+    if is_new_arrival && !is_used_up(old, time, before.clock().now) {
         return Err(format!("{name} does not continue {vacancy}"));
     }
 

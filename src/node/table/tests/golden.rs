@@ -701,10 +701,8 @@ fn play(level: u32) -> String {
     played += &play_group(&mut State::at_level(level), "waiting slots", waiting_slots());
     played += &play_group(&mut State::at_level(level), "readiness", readiness());
     played += &play_group(&mut State::at_level(level), "vacancies", vacancies());
-    if level >= 11 {
-        played += &play_group(&mut State::at_level(level), "one server", one_server());
-        played += &play_group(&mut State::at_level(level), "ends for good", ends_for_good());
-    }
+    played += &play_group(&mut State::at_level(level), "one server", one_server());
+    played += &play_group(&mut State::at_level(level), "ends for good", ends_for_good());
     played
 }
 

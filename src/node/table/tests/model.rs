@@ -305,8 +305,12 @@ impl Model {
                 Ok("stopping true")
             }
             // The slots of the model have only ports, and so keep no place.
-            Command::ReleaseForGood { .. } | Command::StopForGood { .. } => {
-                self.run(&command.at_level(FOR_GOOD_LEVEL - 1))
+            Command::ReleaseForGood { name, facts } => {
+                self.run(&Command::Release { name: name.clone(), facts: facts.clone() })
+            }
+            Command::StopForGood { name, token, reason, kind } => {
+                let (name, reason) = (name.clone(), reason.clone());
+                self.run(&Command::Stop { name, token: *token, reason, kind: *kind })
             }
             Command::Unlist { name, token, .. } => {
                 let held = self.owned(name, token.0)?;

@@ -278,11 +278,9 @@ enum Line {
         initial: bool,
     },
     /// Starts again with an empty table.
-    Reset {
-        #[arg(key)]
-        level: Option<u32>,
-    },
-    SetFeatureLevel(u32),
+    Reset,
+    /// Sets the advertised address of a worker, even if its ranges then overlap with others.
+    ForceAdvertise(String, String),
     /// Replaces the table with the one that a restore from its backup creates.
     Restore,
     /// Prints the table.
@@ -586,9 +584,12 @@ impl goldenscript::Runner for Runner {
                 let sizing = Sizing { voters: *voters, replace_after: Millis(*replace_after_ms) };
                 Command::SetSizing { sizing, initial: *initial }
             }
-            Line::SetFeatureLevel(level) => Command::SetFeatureLevel { level: *level },
-            Line::Reset { level } => {
-                self.table.state = State::at_level(level.unwrap_or(FEATURE_LEVEL));
+            Line::Reset => {
+                self.table.state = State::default();
+                return Ok(String::new());
+            }
+            Line::ForceAdvertise(worker, address) => {
+                force_advertise(&mut self.table.state, worker, address);
                 return Ok(String::new());
             }
             Line::Restore => {

@@ -1,5 +1,5 @@
 //! Checks over random sequences that no published address and port gets a second holder. The ranges
-//! of the workers overlap from the start, as feature level 10 has allowed.
+//! of the workers overlap, as versions before 0.8.0 have allowed.
 //!
 //! `PORTWARDEN_CASES` and `PORTWARDEN_SEED` work as in [`properties`].
 
@@ -176,16 +176,19 @@ fn check_first_request_must_wait(state: &State) {
     }
 }
 
+/// `old_ops` run before the ranges overlap, so they can give a port two holders.
 fn play(old_ops: &[Op], ops: &[Op]) {
-    let mut table = Table { state: State::at_level(10), events: Vec::new() };
+    let mut table = Table { state: State::default(), events: Vec::new() };
     for name in WORKERS {
-        table.ok(register(name, worker_spec(name)));
+        table.ok(register(name, WorkerSpec { advertise_address: "".into(), ..worker_spec(name) }));
     }
     let lease = table.lease();
     for op in old_ops {
         op.command(&table.state, lease).map(|command| table.apply(command));
     }
-    table.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+    for name in WORKERS {
+        force_advertise(&mut table.state, name, &worker_spec(name).advertise_address);
+    }
 
     for op in ops {
         let mut next = op.command(&table.state, lease);

@@ -5,12 +5,12 @@
 //!
 //! # Example
 //!
-//! A release adds `1 => disk_gib: u64, since 11;` to [`WorkerExtensions`]:
+//! A release adds `1 => disk_gib: u64, since 12;` to [`WorkerExtensions`]:
 //!
 //! ```text
 //! disk_gib  bytes   the leader accepts it   an older node
 //! None      0       always                  has the same bytes, and so the same digest
-//! Some(7)   1 7 0   from feature level 11   fails to decode it, and so never drops the field
+//! Some(7)   1 7 0   from feature level 12   fails to decode it, and so never drops the field
 //! ```
 
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use bincode::{BorrowDecode, Encode};
 
 use super::clock::Restart;
 use super::names::Millis;
-use crate::levels::{FEATURE_LEVEL_MIN, ONE_SERVER_LEVEL};
+use crate::levels::FEATURE_LEVEL_MIN;
 
 const END_TAG: u8 = 0;
 
@@ -104,7 +104,7 @@ extensions! {
         /// stores only one request.
         2 => is_own_stop: bool, since FEATURE_LEVEL_MIN;
         /// The time limit that an operator has set for the slot. A restart gets at least this one.
-        3 => operator_time: Millis, since ONE_SERVER_LEVEL;
+        3 => operator_time: Millis, since FEATURE_LEVEL_MIN;
     }
 }
 

@@ -67,9 +67,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.admin_client().await?;
     let user = account::user(&globals, &client).await?;
     let connect = |stored: &Connection| globals.client_of(stored).ok();
-    if args.for_good {
-        places::note_if_unsupported(&client).await;
-    }
 
     let (targets, ended_places) = match &args.targets.names[..] {
         [] => (args.targets.find(&client, &user, "Stop them?", globals.output).await?, Vec::new()),

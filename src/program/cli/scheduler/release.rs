@@ -108,9 +108,6 @@ json_objects! {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client =
         if args.token.is_some() { globals.client()? } else { globals.admin_client().await? };
-    if args.for_good {
-        places::note_if_unsupported(&client).await;
-    }
     let Some(name) = args.name.clone() else {
         return release_selected(&client, &args, globals.output).await;
     };

@@ -324,7 +324,7 @@ impl OrderSearch<'_> {
     ) -> Result<(), String> {
         let facts = self.facts;
         let revision = branch.state.revision.0;
-        if revision.is_multiple_of(INVARIANTS_EVERY) {
+        if revision > 0 && revision.is_multiple_of(INVARIANTS_EVERY) {
             check_invariants(&branch.state)?;
         }
         while let Some((at, from)) = facts.without_revision.get(branch.next_without_revision)

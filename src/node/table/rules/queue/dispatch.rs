@@ -7,7 +7,6 @@ use portwarden_identity::is_user_name;
 use portwarden_planted::{self as planted, Bug};
 
 use crate::command::outcome::{Event, Outcome};
-use crate::levels::ALL_RESOURCES_LEVEL;
 use crate::limits::ACCOUNT_BACKTRACKING_STEPS_MAX;
 use crate::placement::budget::Budget;
 use crate::placement::decision::{Decision, Grantee};
@@ -246,8 +245,7 @@ impl Change<'_> {
                 Event::Allocated(held) => {
                     self.state.schedule_quota(&held.owner);
                     // A head that this share has passed may now reserve the rest of the GPU.
-                    let is_share = held.gpus.iter().any(|gpu| !gpu.exclusive);
-                    if is_share && self.state.feature_level >= ALL_RESOURCES_LEVEL {
+                    if held.gpus.iter().any(|gpu| !gpu.exclusive) {
                         self.state.schedule_worker_scan(&held.worker);
                     }
                 }

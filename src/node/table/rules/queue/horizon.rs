@@ -8,7 +8,6 @@
 use std::collections::BTreeSet;
 
 use super::dispatch::HEAD_WORK;
-use crate::levels::ALL_RESOURCES_LEVEL;
 use crate::limits::LINES_MAX;
 use crate::placement::budget::{Budget, LOOKUP_STEPS};
 use crate::rules::change::Change;
@@ -24,9 +23,7 @@ impl Change<'_> {
     /// Raises the horizons of the heads that could use the resources of a job that has ended.
     pub(crate) fn record_end(&mut self, held: &Allocation) {
         // Most allocations have only some free ports, for which no head waits.
-        let names_ports =
-            held.claim.names_ports() && self.state.feature_level >= ALL_RESOURCES_LEVEL;
-        if held.claim.has_only_ports() && !names_ports {
+        if held.claim.has_only_ports() && !held.claim.names_ports() {
             return;
         }
         // The program of an overdue allocation may have ended long before. One entry can end

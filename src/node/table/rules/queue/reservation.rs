@@ -16,7 +16,6 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 
-use crate::levels::{ALL_RESOURCES_LEVEL, PRUNED_SEARCH_LEVEL};
 use crate::limits::{
     LINES_MAX, PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR,
 };
@@ -144,7 +143,7 @@ impl State {
     /// A reservation of only ports can wait for a service forever, so it is outwaited in any case.
     fn has_outwaited(&self, head: &Request, other: &Request) -> bool {
         let is_later = other.owner != head.owner && other.turn > head.turn;
-        let may_be_endless = !self.has_horizon(other) && self.feature_level >= ALL_RESOURCES_LEVEL;
+        let may_be_endless = !self.has_horizon(other);
         (is_later || may_be_endless)
             && other.priority == head.priority
             && self.clock.now.since(head.turn_clock) >= self.horizon(head).age()
@@ -205,7 +204,7 @@ impl Change<'_> {
 
         // On other workers, other holders count as having taken CPUs from the reservation.
         let has_moved = head.reservation().is_some_and(|old| old.places != places);
-        if has_moved && !head.wants_gpus() && self.state.feature_level >= ALL_RESOURCES_LEVEL {
+        if has_moved && !head.wants_gpus() {
             self.state.queue.scans.schedule_head(head.order_key());
         }
 
@@ -288,9 +287,9 @@ fn find(
 
     // The head would jump ahead of such a rival at any place. So if hundreds of equal heads were
     // passed over, only the first one searches.
-    if !is_moving && state.feature_level >= PRUNED_SEARCH_LEVEL {
+    if !is_moving && head.wants_gpus() {
         let mut earlier = waiting_before(state, head, named_workers(&head.claims));
-        if head.wants_gpus() && earlier.any(|other| is_equal_rival(other, head)) {
+        if earlier.any(|other| is_equal_rival(other, head)) {
             return None;
         }
     }
@@ -380,7 +379,7 @@ fn has_yet_to_reserve(
     budget: &mut Budget,
 ) -> bool {
     // A starving request has had a reason, so it may be one that does not fit beside the services.
-    if state.feature_level >= ALL_RESOURCES_LEVEL && is_starving(state, request) {
+    if is_starving(state, request) {
         return false;
     }
 
@@ -398,13 +397,6 @@ fn is_starving(state: &State, head: &Request) -> bool {
 fn could_lose(search: QueueSearch<'_>, claim: &Claim, budget: &mut Budget) -> bool {
     let names = candidates_for(search.state, claim, Order::MostFree, budget);
     let mut workers = names.take(PLACEMENT_CANDIDATES_MAX).filter_map(|w| search.state.worker(w));
-    if search.state.feature_level < ALL_RESOURCES_LEVEL {
-        return claim.names_ports()
-            || workers.any(|worker| {
-                budget.spend(LOOKUP_STEPS);
-                claim.placement.accepts(worker) && search.has_something_for(claim, worker, budget)
-            });
-    }
 
     // An amount need not be free when this head is served: claims with GPUs take CPUs regardless,
     // and CPUs and memory can become free alternately.

@@ -33,7 +33,6 @@ use std::sync::Arc;
 
 use crate::command::outcome::Event;
 use crate::command::refusal::Refusal;
-use crate::levels::ONE_SERVER_LEVEL;
 use crate::placement::decision::Grantee;
 use crate::placement::queue_search::{OpenVacancies, QueueSearch};
 use crate::rules::change::Change;
@@ -150,9 +149,6 @@ impl Change<'_> {
     /// Finds places for a waiting restart that needs more than its vacancies. It prefers its own
     /// worker, and takes the vacancies of later restarts only if it fits nowhere else.
     pub(super) fn find_around_vacancy(&mut self, request: &Request) -> Option<Vec<Place>> {
-        if self.state.feature_level < ONE_SERVER_LEVEL {
-            return self.find_around_vacancy_at_level_10(request);
-        }
         let own_worker = self.state.vacancies_for(request).next()?.ended.worker.clone();
         if self.state.excess_of(request).is_some() {
             return None;
@@ -174,19 +170,5 @@ impl Change<'_> {
         // A gang that still gets the place of a draining member needs none of another slot.
         let places = fit(OpenVacancies::OwnAndLater(request))?;
         self.state.predecessor_of(request).is_none().then_some(places)
-    }
-
-    /// At level 10, only a single claim can use its vacancy, and only on that worker.
-    fn find_around_vacancy_at_level_10(&mut self, head: &Request) -> Option<Vec<Place>> {
-        if head.claims.len() > 1 {
-            return None;
-        }
-        self.without_own_vacancies(&self.grantee_of(head), &head.claims, |change, own| {
-            let worker = &own.first()?.ended.worker;
-            if change.state.excess(&head.owner, &head.claims, head.order_key()).is_some() {
-                return None;
-            }
-            change.with_budget(|state, budget| QueueSearch::of(state, head).fit_on(worker, budget))
-        })
     }
 }

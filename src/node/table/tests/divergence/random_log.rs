@@ -14,7 +14,7 @@ use super::table::make::{self, Ask, GIB};
 use super::table::{
     Allocation, CertificateRecord, Claim, Command, GpuChoice, GpuLinks, GpuShare, Holder, LeaseId,
     Link, Millis, Origin, Phase, Placement, Policy, Quota, RequestOptions, State, StopKind, Worker,
-    WorkerIdentity, WorkerPhase, WorkerSpec,
+    WorkerIdentity, WorkerPatch, WorkerPhase, WorkerSpec,
 };
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
@@ -33,7 +33,7 @@ const LAST_PORT: u16 = 40023;
 type Action = fn(&mut RandomLog, &State) -> Option<()>;
 
 /// The actions, each with its relative frequency.
-const ACTIONS: [(u32, Action); 20] = [
+const ACTIONS: [(u32, Action); 22] = [
     (24, RandomLog::submit_job),
     (12, RandomLog::crowd_worker),
     (14, RandomLog::start_program),
@@ -44,6 +44,7 @@ const ACTIONS: [(u32, Action); 20] = [
     (3, RandomLog::restart_service),
     (2, RandomLog::roll_out),
     (1, RandomLog::replace_lost_service),
+    (1, RandomLog::scale_down),
     (2, RandomLog::adopt),
     (5, RandomLog::change_allocation),
     (3, RandomLog::change_request),
@@ -52,6 +53,7 @@ const ACTIONS: [(u32, Action); 20] = [
     (1, RandomLog::change_leases),
     (1, RandomLog::administer),
     (1, RandomLog::restart_agent),
+    (1, RandomLog::advertise_router),
     (2, RandomLog::disturb_worker),
     (12, RandomLog::repair_worker),
 ];
@@ -259,6 +261,20 @@ impl RandomLog {
         Some(())
     }
 
+    /// Ends a server for good. It has sometimes just crashed, so that its slot keeps a place.
+    fn scale_down(&mut self, state: &State) -> Option<()> {
+        let held = self.any_allocation(state, |held| held.claim.slot.is_some())?;
+        let (name, owner) = (held.name().as_str(), held.grant.by.as_deref()?);
+
+        if self.one_in(2) {
+            self.plan_as(owner, make::release_exited(name, held.token, 1));
+        }
+        let end =
+            self.one_of([make::release(name, held.token), make::stop(name, held.token, "surplus")]);
+        self.plan_as(owner, make::for_good(end));
+        Some(())
+    }
+
     fn adopt(&mut self, state: &State) -> Option<()> {
         let worker = self.any_worker(state)?;
         let gpu = worker.gpus.iter().filter(|gpu| gpu.is_idle()).choose(&mut self.rng)?;
@@ -454,6 +470,14 @@ impl RandomLog {
         let old = worker.spec.identity.clone()?;
         let identity = WorkerIdentity { cookie: old.cookie + 1, ..old };
         self.plan(make::reboot(worker.name.as_str(), identity));
+        Some(())
+    }
+
+    /// All workers have the same ports, so only versions before 0.8.0 accept this for a second one.
+    fn advertise_router(&mut self, state: &State) -> Option<()> {
+        let name = self.any_worker(state)?.name.as_str();
+        let advertise_address = Some("203.0.113.5".into());
+        self.plan(make::update(name, WorkerPatch { advertise_address, ..WorkerPatch::default() }));
         Some(())
     }
 

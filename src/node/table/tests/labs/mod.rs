@@ -4,7 +4,6 @@
 //! requests whole machines. Most labs also have jobs with CPUs, host memory and ports.
 //!
 //! `PORTWARDEN_CASES` is the number of labs, and `PORTWARDEN_SEED` the seed of the first one.
-//! `PORTWARDEN_LEVEL` selects the rules of another feature level.
 
 mod plan;
 mod room;
@@ -19,7 +18,6 @@ use rand::rngs::StdRng;
 use self::plan::{Plan, RunTimes, Stream, Supply};
 use self::trial::Trial;
 use super::properties::{cases, number};
-use crate::FEATURE_LEVEL;
 use crate::lab::{DAY, HOUR, Job};
 
 /// The number of labs in a full run.
@@ -28,10 +26,6 @@ const CASES: u32 = 10;
 fn seeds() -> Range<u64> {
     let first = number("PORTWARDEN_SEED", 1);
     first..first + u64::from(cases(CASES))
-}
-
-fn feature_level() -> u32 {
-    number("PORTWARDEN_LEVEL", FEATURE_LEVEL.into()).try_into().expect("the level is valid")
 }
 
 /// Runs a lab for each seed, and returns the results if all meet their bounds.
@@ -65,7 +59,7 @@ fn check_median(subject: &str, mut percents: Vec<u64>) {
 fn no_request_starves() {
     let waits = in_each_lab(seeds(), |seed| {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut trial = Trial::new(feature_level(), Plan::generate(&mut rng), rng);
+        let mut trial = Trial::new(Plan::generate(&mut rng), rng);
         trial.run()?;
         Ok((trial.longest_wait_percent(), trial.wait_of_bob_percent()))
     });
@@ -92,7 +86,7 @@ fn gang_starts_behind_alternating_daily_jobs() {
         quota_of_ann: None,
     };
 
-    let mut trial = Trial::new(FEATURE_LEVEL, plan, StdRng::seed_from_u64(1));
+    let mut trial = Trial::new(plan, StdRng::seed_from_u64(1));
     trial.run().unwrap();
     assert!(trial.wait_of_bob_percent().is_some());
 }
@@ -100,26 +94,22 @@ fn gang_starts_behind_alternating_daily_jobs() {
 /// Ann's array holds 24 of 32 CPUs at all times, and Bob needs 16.
 #[test]
 fn job_without_gpus_starts_beside_an_array_with_gpus() {
-    let run = |feature_level| {
-        let array = Stream {
-            job: Job { cpus: 6, ..Job::new("ann", 1, 2 * HOUR) },
-            run_times: RunTimes::Similar,
-            supply: Supply::Backlog(8),
-            start: HOUR,
-        };
-        let plan = Plan {
-            machines: 1,
-            gpus: 4,
-            streams: vec![array],
-            arrivals: vec![(DAY, Job { cpus: 16, ..Job::new("bob", 0, HOUR) })],
-            quota_of_ann: None,
-        };
-        let mut trial = Trial::new(feature_level, plan, StdRng::seed_from_u64(1));
-        trial.run().map(|()| trial)
+    let array = Stream {
+        job: Job { cpus: 6, ..Job::new("ann", 1, 2 * HOUR) },
+        run_times: RunTimes::Similar,
+        supply: Supply::Backlog(8),
+        start: HOUR,
+    };
+    let plan = Plan {
+        machines: 1,
+        gpus: 4,
+        streams: vec![array],
+        arrivals: vec![(DAY, Job { cpus: 16, ..Job::new("bob", 0, HOUR) })],
+        quota_of_ann: None,
     };
 
-    let trial = run(FEATURE_LEVEL).unwrap();
+    let mut trial = Trial::new(plan, StdRng::seed_from_u64(1));
+    trial.run().unwrap();
     assert!(trial.wait_of_bob_percent().is_some());
     assert_eq!(trial.lab.gpu_time("ann"), 4 * (trial.lab.now - HOUR), "a GPU was idle");
-    assert!(run(10).is_err_and(|error| error.contains("is first for")));
 }

@@ -5,10 +5,10 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::plan::{RunTimes, any_of};
-use super::{feature_level, in_each_lab, seeds};
+use super::{in_each_lab, seeds};
 use crate::lab::{CPUS_PER_GPU, DAY, HOUR, Job, Kind, Lab, MEMORY_GIB_PER_GPU, MINUTE};
 use crate::make::GIB;
-use crate::{FEATURE_LEVEL, GpuShare, Ports};
+use crate::{GpuShare, Ports};
 
 /// A contest lasts for this many lengths of the longer job.
 const ROUNDS: u64 = 12;
@@ -85,17 +85,16 @@ fn each_owner_gets_a_third_if_four_jobs_fit() {
     let shares = in_each_lab(seeds(), |seed| {
         let rng = &mut StdRng::seed_from_u64(seed);
         let fitting = rng.random_range(4..=8);
-        let lab = |machines, gpus| Lab::at_level(feature_level(), machines, gpus);
         let (whole, part) = (GpuShare::Exclusive, GpuShare::MemoryBytes(50 * GIB));
         let (lab, ranks, gpus, share) = match rng.random_range(0..8) {
-            0 => (lab(1, fitting), 1, 1, whole),
-            1 => (lab(1, 2 * fitting), 1, 2, whole),
-            2 => (lab(fitting, 4), 1, 4, whole),
-            3 => (lab(fitting, 2), 2, 1, whole),
-            4 => (lab(2 * fitting, 2), 2, 2, whole),
-            5 => (with_notebook(lab(1, fitting + 1)), 1, 1, whole),
-            6 => (with_notebook(lab(1, 2 * fitting + 1)), 1, 2, whole),
-            _ => (with_notebook(lab(1, fitting)), 1, 1, part),
+            0 => (Lab::new(1, fitting), 1, 1, whole),
+            1 => (Lab::new(1, 2 * fitting), 1, 2, whole),
+            2 => (Lab::new(fitting, 4), 1, 4, whole),
+            3 => (Lab::new(fitting, 2), 2, 1, whole),
+            4 => (Lab::new(2 * fitting, 2), 2, 2, whole),
+            5 => (with_notebook(Lab::new(1, fitting + 1)), 1, 1, whole),
+            6 => (with_notebook(Lab::new(1, 2 * fitting + 1)), 1, 2, whole),
+            _ => (with_notebook(Lab::new(1, fitting)), 1, 1, part),
         };
         Contest::generate(rng, ranks, gpus, share).smaller_share(lab, fitting * ranks * gpus, rng)
     });
@@ -109,7 +108,7 @@ fn owners_take_turns_if_one_job_fits() {
         let machines = rng.random_range(1..=3);
         let gpus = rng.random_range(3..=4);
         let contest = Contest::generate(rng, machines, gpus, GpuShare::Exclusive);
-        let mut lab = Lab::at_level(feature_level(), machines, 4);
+        let mut lab = Lab::new(machines, 4);
         contest.run(&mut lab, rng, ROUNDS);
 
         // Alice's second job was waiting before Bob came.
@@ -137,11 +136,6 @@ fn each_owner_gets_a_third_beside_jobs_of_weeks_or_for_the_whole_machine() {
 fn each_owner_gets_a_third_beside_a_notebook() {
     let jobs = [Job::new("alice", 1, DAY), Job::new("bob", 1, 2 * HOUR)];
     let contest = Contest { jobs, run_times: RunTimes::Similar, backlog: 8 };
-    let smaller_share = |feature_level| {
-        let lab = with_notebook(Lab::at_level(feature_level, 1, 8));
-        contest.smaller_share(lab, 7, &mut StdRng::seed_from_u64(1))
-    };
-
-    smaller_share(FEATURE_LEVEL).unwrap();
-    smaller_share(10).unwrap_err();
+    let lab = with_notebook(Lab::new(1, 8));
+    contest.smaller_share(lab, 7, &mut StdRng::seed_from_u64(1)).unwrap();
 }

@@ -36,8 +36,8 @@ struct Wait {
 }
 
 impl Trial {
-    pub fn new(feature_level: u32, plan: Plan, rng: StdRng) -> Trial {
-        let mut lab = Lab::at_level(feature_level, plan.machines, plan.gpus);
+    pub fn new(plan: Plan, rng: StdRng) -> Trial {
+        let mut lab = Lab::new(plan.machines, plan.gpus);
         let quota = Quota { gpus: plan.quota_of_ann, ..Quota::default() };
         lab.apply(&ORIGIN, &make::set_quota(Some("ann"), quota));
 
