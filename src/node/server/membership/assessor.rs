@@ -40,10 +40,6 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// An older test entry says too little about the members that have stored it.
 const TEST_ENTRY_TTL: Duration = Duration::from_secs(10);
-/// A stalled leader hands over only if a majority stores the test entry within this time. A
-/// candidate of version 0.7.0 gives up on a slower vote, and this leader could not be elected
-/// again.
-const VOTE_SYNC_TIMEOUT: Duration = Duration::from_millis(300);
 /// Time that is kept free before the caller's deadline, so that an error with details still
 /// arrives.
 pub(super) const RESPONSE_MARGIN: Duration = Duration::from_millis(300);
@@ -162,26 +158,6 @@ impl Assessor {
             *guard(&self.unfinished_test) = Some((test, Instant::now()));
         }
         decision
-    }
-
-    /// Like [`Self::verify`], for a transfer of the leadership. A stalled leader cannot vote, so it
-    /// also checks that the other disks are fast enough for an election.
-    pub(super) async fn verify_transfer<T>(
-        &self,
-        base: &MembershipView,
-        subject: NodeId,
-        deadline: Deadline,
-        mut rule: impl FnMut(&Roster) -> Result<T, NotChanged>,
-    ) -> Result<T, NotChanged> {
-        let decision = self.verify(base, subject, deadline, &mut rule).await?;
-        let leader = self.replica.id();
-        if !self.verdict(leader).is_stalled() {
-            return Ok(decision);
-        }
-
-        // The members have caught up by now, so a second test entry measures only their disks.
-        let measured = timeout(VOTE_SYNC_TIMEOUT, self.verify(base, subject, deadline, rule)).await;
-        measured.unwrap_or(Err(NotChanged::VotesTooSlow { leader, limit: VOTE_SYNC_TIMEOUT }))
     }
 
     async fn wait_until_allowed<T>(

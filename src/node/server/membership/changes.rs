@@ -142,7 +142,7 @@ impl Membership {
                 }
                 roster.successor()
             };
-            let successor = self.assessor.verify_transfer(view, id, deadline, rule).await?;
+            let successor = self.assessor.verify(view, id, deadline, rule).await?;
             hand_over_to(&self.replica, successor).await;
             return Err(CallError::NotLeader { leader: Some(successor) }.into());
         }
@@ -177,9 +177,7 @@ impl Membership {
         if !view.voters().contains(&id) {
             return Err(NotChanged::Learner(id));
         }
-        self.assessor
-            .verify_transfer(view, id, deadline, |roster| roster.check_transfer(id))
-            .await?;
+        self.assessor.verify(view, id, deadline, |roster| roster.check_transfer(id)).await?;
 
         info!(to = id, "transferring leadership at an operator's request");
         let started = Instant::now();

@@ -1,7 +1,6 @@
 //! The membership changes that can be requested, and why the leader refuses them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_raft::NodeId;
@@ -135,11 +134,6 @@ pub enum NotChanged {
          remove {0}), or transfer the leadership"
     )]
     LeaderStalled(NodeId),
-    #[error(
-        "the disk of member {leader} hangs, and the other voters need more than {limit:?} for a \
-         write, which is too slow to elect its successor: repair one of these disks first"
-    )]
-    VotesTooSlow { leader: NodeId, limit: Duration },
     #[error(
         "member {id} may have records of the history that the leader has not copied ({why}): try \
          again, transfer the leadership to a voter that has the history, or pass --force to lose \

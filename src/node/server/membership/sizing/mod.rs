@@ -100,7 +100,7 @@ async fn take(
                 roster.check_quorum(&roster.voters())?;
                 roster.successor()
             };
-            let successor = assessor.verify_transfer(view, replica.id(), deadline, rule).await?;
+            let successor = assessor.verify(view, replica.id(), deadline, rule).await?;
             info!(successor, "the disk of this leader hangs; transferring leadership");
             transfer::hand_over_to(replica, successor).await;
         }
