@@ -3,7 +3,6 @@
 //! The scheduler may start several processes for one grant, or start one too late. So a process
 //! that cannot use the grant leaves it unchanged, and never requests another one.
 
-use itertools::Itertools as _;
 use portwarden_proto::v1;
 use portwarden_proto::v1::port_request::Ports;
 
@@ -11,6 +10,7 @@ use super::acquire::Acquirer;
 use super::error::RunError;
 use super::health::Probe;
 use super::holder::Grant;
+use super::monitor::claim_of;
 use super::spec::JobSpec;
 
 /// Collects the grant with the name of the job and this token. The job gets a claim that describes
@@ -29,6 +29,13 @@ pub async fn collect(
 
     let allocation = acquirer.find_grant().await.map_err(without_retry)?;
     job.grant.claim = claim_of(&allocation);
+    // The scheduler's claim is unknown, so any port of the same range counts as a replacement.
+    for request in &mut job.grant.claim.ports {
+        request.first = 0;
+        request.ports = Some(Ports::Count(1));
+    }
+    job.grant.claim.ports.dedup();
+
     check(&allocation, job, token).map_err(unusable)?;
 
     acquirer.collect(&allocation, job.contained.is_some()).await.map_err(without_retry)
@@ -52,21 +59,4 @@ fn check(allocation: &v1::Allocation, job: &JobSpec, token: u64) -> Result<(), S
         return Err("it has no port for --ready; request one in its claim".into());
     }
     job.check_placeholders()
-}
-
-/// A claim with the same kinds of ports and GPUs as an allocation. The cluster does not return the
-/// original, and this one is enough to check placeholders and to look for a replacement of a port.
-fn claim_of(held: &v1::Allocation) -> v1::Claim {
-    let ports = held.ports.iter().map(|port| v1::PortRequest {
-        name: port.name.clone(),
-        range: port.range.clone(),
-        ports: Some(Ports::Count(1)),
-        ..Default::default()
-    });
-    v1::Claim {
-        name: held.name.clone(),
-        ports: ports.dedup().collect(),
-        gpus: (!held.gpus.is_empty()).then(v1::GpuRequest::default),
-        ..Default::default()
-    }
 }

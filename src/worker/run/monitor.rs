@@ -156,7 +156,7 @@ impl Monitor {
     /// lookup.
     async fn adopt(&mut self, missing: String) -> Result<(), RunError> {
         let handle = self.handle().map_err(|why| RunError::Gone(format!("{missing}; {why}")))?;
-        let claim = adoption(&self.held, handle);
+        let claim = v1::Claim { adopt: Some(handle), ..claim_of(&self.held) };
         let mut result = self.submit(claim.clone()).await;
 
         // The slot is filled, or this caller may not replace its occupant on a lost worker. The
@@ -313,8 +313,9 @@ pub(super) fn own_process() -> std::io::Result<v1::Process> {
     Ok(v1::Process { pid, start_ticks: start_ticks(pid)? })
 }
 
-/// The claim for exactly the ports and GPUs of an allocation.
-fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
+/// The claim for exactly the ports and GPUs of an allocation. The cluster does not return the
+/// original.
+pub(super) fn claim_of(held: &v1::Allocation) -> v1::Claim {
     let mut ports: Vec<v1::PortRequest> = Vec::new();
     let follows = |a: &v1::Port, b: &v1::Port| {
         (&a.name, &a.range, a.number + 1) == (&b.name, &b.range, b.number)
@@ -366,7 +367,7 @@ fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
             held.holder.clone()
         },
         slot: held.slot.clone(),
-        adopt: Some(handle),
+        adopt: None,
         // The program already has its place.
         exclude: Vec::new(),
         distinct_worker: false,
