@@ -462,8 +462,11 @@ tests:
       - eval_time: 20m
         alertname: PortwardenStartsFail
         exp_alerts:
-          - exp_labels: {severity: warning}
-            exp_annotations: {summary: Starts are not confirmed in time}
+          - &starts_fail
+            exp_labels: {severity: warning}
+            exp_annotations:
+              summary: Programs keep ending before they are ready, or are not confirmed in time
+              description: "`portwarden status` names the service and the worker of failed handovers. `portwarden history` has all starts."
       - eval_time: 20m
         alertname: PortwardenLeasesEnd
         exp_alerts:
@@ -528,6 +531,17 @@ tests:
             exp_annotations:
               summary: A request has waited in the queue for more than 6 hours
               description: "`portwarden queue` shows the reason, and names the holders."
+  - name: three starts fail, and later a server keeps failing after it has loaded for 3 minutes
+    interval: 1m
+    input_series:
+      - {series: 'portwarden_is_leader{node="1"}', values: '1x150'}
+      - {series: 'portwarden_is_leader{node="2"}', values: '0x150'}
+      - {series: 'portwarden_failed_starts_total{instance="a"}', values: &failed '0x5 3x54 4x2 5x2 6x2 7x2 8x2 9x2 10x70'}
+      - {series: 'portwarden_failed_starts_total{instance="b"}', values: *failed}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: PortwardenStartsFail}
+      - {eval_time: 80m, alertname: PortwardenStartsFail, exp_alerts: [*starts_fail]}
+      - {eval_time: 120m, alertname: PortwardenStartsFail}
   - name: servers stay unhealthy
     interval: 1m
     input_series:

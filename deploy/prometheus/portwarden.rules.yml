@@ -192,10 +192,14 @@ groups:
         annotations:
           summary: Instances end without a release
       - alert: PortwardenStartsFail
-        expr: sum by (cluster) (increase(portwarden_reclaims_total{cause="unconfirmed"}[10m])) / count by (cluster) (portwarden_is_leader) > 5
+        # A model server can load for minutes before it fails, so handovers count over a longer time.
+        expr: |
+          sum by (cluster) (increase(portwarden_failed_starts_total[30m])) / count by (cluster) (portwarden_is_leader) > 5
+          or sum by (cluster) (increase(portwarden_reclaims_total{cause="unconfirmed"}[10m])) / count by (cluster) (portwarden_is_leader) > 5
         labels: {severity: warning}
         annotations:
-          summary: Starts are not confirmed in time
+          summary: Programs keep ending before they are ready, or are not confirmed in time
+          description: "`portwarden status` names the service and the worker of failed handovers. `portwarden history` has all starts."
       - alert: PortwardenLeasesEnd
         expr: sum by (cluster) (increase(portwarden_reclaims_total{cause="lease_ended"}[10m])) / count by (cluster) (portwarden_is_leader) > 20
         labels: {severity: warning}

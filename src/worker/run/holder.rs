@@ -40,8 +40,8 @@ use super::spec::{JobSpec, OnLeaseLost};
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Longest wait for the cluster before a suspended program continues or is killed.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for the cluster in [`Holder::retire`].
-const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longest wait for the cluster to set a mark on an allocation whose program ends.
+const MARK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The remaining time at which the program receives SIGTERM, and at which it receives SIGKILL.
 const TERM_MARGIN: Margin = Margin { fraction: 3, unconfirmed_max: Duration::from_secs(30) };
 const KILL_MARGIN: Margin = Margin { fraction: 10, unconfirmed_max: Duration::from_secs(10) };
@@ -356,6 +356,18 @@ impl Holder {
         Ok(())
     }
 
+    /// Records why the program of a handover was not ready in time. Its scheduler is on another
+    /// machine, and the exit code only shows the SIGTERM that follows.
+    pub async fn report_start_timeout(&self, why: &str) {
+        if !self.held.is_handover() {
+            return;
+        }
+
+        let marked = self.client.set_health(&self.held.name, self.held.token, Some(why));
+        let result = timeout(MARK_TIMEOUT.min(self.time_until_term()), marked).await;
+        debug!(?result, "tried to record why the program is not ready");
+    }
+
     /// Takes an allocation that outlasts its program out of service discovery and out of its slot.
     /// The end of the lease does neither. A hold stays usable for its next program.
     pub async fn retire(&self) {
@@ -364,7 +376,7 @@ impl Holder {
             return;
         }
 
-        let (client, reason) = (self.client.with_timeout(RETIRE_TIMEOUT), "its `run` has ended");
+        let (client, reason) = (self.client.with_timeout(MARK_TIMEOUT), "its `run` has ended");
         let marked = if slot.is_empty() {
             client.unlist(name, *token, reason).await.map(drop)
         } else {

@@ -407,7 +407,14 @@ impl<'a> Supervisor<'a> {
                         check_failure.warn(&why);
                     }
                 },
-                () = sleep_until(deadline) => return Err(self.timed_out(&holder.held, listens)),
+                () = sleep_until(deadline) => {
+                    let why = match &check {
+                        Some(check) if listens => check.why_not_ready(),
+                        _ => "it did not listen on its ports".into(),
+                    };
+                    holder.report_start_timeout(&why).await;
+                    return Err(self.timed_out(&holder.held, listens));
+                }
             }
         }
         Ok(None)

@@ -71,6 +71,34 @@ fn run_changes_nothing_if_it_cannot_use_the_grant() {
 }
 
 #[test]
+fn failed_starts_are_counted_and_status_names_their_service_and_worker() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 4);
+    let grant = |name: &str| {
+        let flags = "--slot llm-0 --label app=llm --ports 1 --handover -o json";
+        cluster.line(&format!("allocate llm-0.{name} {flags}")).ok()
+    };
+    let notes = || cluster.line("status -o json").ok()["notes"].to_string();
+
+    for name in ["a", "b"] {
+        assert_eq!(cluster.line(&format!("{} -- false", run_in(&grant(name)))).code(), 1);
+    }
+    let note = "2 starts of llm have failed on worker w in the last 30 minutes; the last one, \
+                llm-0.b, exited with 1";
+    assert!(notes().contains(note), "{}", notes());
+
+    let flags = ["--ready-command=false", "--listens=none", "--start-timeout=1s"].map(String::from);
+    start_server(&cluster, &flags, &grant("c")).ended();
+    assert!(notes().contains(".c, was not ready in time: --ready-command: "), "{}", notes());
+
+    let mut stopped = start_server(&cluster, &flags[..1], &grant("d"));
+    stopped.wait_for_stderr("waiting for --ready-command");
+    cluster.line("stop llm-0.d").ok();
+    stopped.ended();
+    assert_eq!(cluster.metric(0, "portwarden_failed_starts_total"), Some(3.0));
+}
+
+#[test]
 fn released_grant_is_held_until_its_loading_server_has_ended() {
     let (cluster, _agent, _) = node_with_gpu_agent();
     let (runtime, client) = connect_client(&cluster);

@@ -16,6 +16,7 @@ use crate::history::History;
 use crate::leader::dispatcher::Backlog;
 use crate::leader::sweeper::samples::Samples;
 use crate::leader::timer_queue::Timers;
+use crate::replica::failures::Failures;
 use crate::replica::last_change::LastChange;
 use crate::requests::certificates::CertificateCache;
 use crate::requests::departures::Departures;
@@ -35,6 +36,7 @@ pub(super) struct TableObservers {
     pub certificates: CertificateCache,
     pub departures: Departures,
     pub avoided: Arc<AvoidedPlaces>,
+    pub failures: Arc<Failures>,
     pub lost_workers: Arc<LostWorkers>,
     pub backlog: Arc<Backlog>,
     pub last_change: Arc<LastChange>,
@@ -55,6 +57,7 @@ impl TableObservers {
             ),
             departures: Departures::default(),
             avoided: Arc::default(),
+            failures: Arc::default(),
             lost_workers: Arc::default(),
             backlog: Arc::default(),
             last_change: Arc::default(),
@@ -76,6 +79,7 @@ impl TableObservers {
             Arc::new(self.certificates.clone()),
             Arc::new(self.departures.clone()),
             self.avoided.clone(),
+            self.failures.clone(),
             self.lost_workers.clone(),
             self.backlog.clone(),
             self.last_change.clone(),

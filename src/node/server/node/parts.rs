@@ -142,6 +142,7 @@ impl Parts {
             own_state: own_state.clone(),
             stats: Arc::new(StatsSource::new(replica.clone(), observers.last_change.clone())),
             avoided: observers.avoided.clone(),
+            failures: observers.failures.clone(),
             lost_workers: observers.lost_workers.clone(),
             throttle: throttle.clone(),
             has_tls: tls.is_some(),

@@ -4,6 +4,7 @@
 //! member, and whether its table has recovered from a restart. It proposes nothing itself.
 
 pub(crate) mod compaction;
+pub(crate) mod failures;
 pub(crate) mod last_change;
 pub(crate) mod old_levels;
 

@@ -8,6 +8,7 @@
 
 pub(crate) mod avoided;
 mod connections;
+mod failed_starts;
 mod lag;
 pub(crate) mod lost_workers;
 mod machines;
@@ -41,6 +42,7 @@ use crate::membership::machines::name_of;
 use crate::membership::probe::{PROBE_TIMEOUT, Prober};
 use crate::membership::report::{Report, Role};
 use crate::replica::Replica;
+use crate::replica::failures::Failures;
 use crate::requests::throttle::Throttle;
 
 /// Time limit for the new connections. It is generous, so that a busy cluster counts as healthy.
@@ -66,6 +68,7 @@ pub(crate) struct StatusReporter {
     pub own_state: Arc<OwnState>,
     pub stats: Arc<StatsSource>,
     pub avoided: Arc<AvoidedPlaces>,
+    pub failures: Arc<Failures>,
     pub lost_workers: Arc<LostWorkers>,
     pub throttle: Arc<Throttle>,
     pub has_tls: bool,
@@ -121,6 +124,7 @@ impl StatusReporter {
             notes.push(TWO_VOTERS.into());
         }
         notes.extend(self.avoided.notes(&table.state, wall_clock()));
+        notes.extend(failed_starts::notes(&self.failures.by_caller(), wall_clock()));
 
         let mut status = v1::StatusResponse {
             cluster_id: self.replica.cluster_id().unwrap_or_default().to_string(),

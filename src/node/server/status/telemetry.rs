@@ -30,6 +30,7 @@ use crate::common::ticks::ticks;
 use crate::membership::sizing;
 use crate::membership::view::MembershipView;
 use crate::replica::Replica;
+use crate::replica::failures::Failure;
 
 /// How often gauges are updated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,6 +64,7 @@ fn describe_counters() {
         ("portwarden_quarantines_total", "Commands that quarantined ports"),
         ("portwarden_reclaims_total", "Allocations reclaimed by the system, by cause"),
         ("portwarden_lingering_total", "Allocations that started to linger, by cause"),
+        ("portwarden_failed_starts_total", "Handovers that failed before they were ready"),
         ("portwarden_workers_lost_total", "Workers marked lost because their agent was silent"),
         ("portwarden_preemptions_total", "Preemptible allocations that were asked to end"),
         ("portwarden_overdue_total", "Allocations that did not end in time after a stop or a loss"),
@@ -235,6 +237,7 @@ fn start_series_at_zero() {
     counter!("portwarden_replicas_differ_total").absolute(0);
     counter!("portwarden_snapshots_installed_total").absolute(0);
     counter!("portwarden_quarantines_total").absolute(0);
+    counter!("portwarden_failed_starts_total").absolute(0);
     counter!("portwarden_workers_lost_total").absolute(0);
     counter!("portwarden_preemptions_total").absolute(0);
     counter!("portwarden_overdue_total").absolute(0);
@@ -284,6 +287,7 @@ enum Counted {
     Lingered { cause: &'static str },
     Conflict { outcome: &'static str },
     Quarantined,
+    FailedStart,
     WorkerLost,
     Preempted,
     Overdue,
@@ -337,6 +341,10 @@ impl Tally {
 
         for event in events.iter() {
             self.event(at, event);
+            let failure = Failure::of(command, event, applied.revision, at);
+            if failure.is_some_and(|failure| failure.is_failed_start()) {
+                self.count(Counted::FailedStart);
+            }
         }
         match &applied.outcome {
             Ok(Outcome::Swapped(_)) => self.count(Counted::Conflict { outcome: "swapped" }),
@@ -401,6 +409,7 @@ impl Tally {
                     counter!("portwarden_conflicts_total", "outcome" => outcome)
                 }
                 Counted::Quarantined => counter!("portwarden_quarantines_total"),
+                Counted::FailedStart => counter!("portwarden_failed_starts_total"),
                 Counted::WorkerLost => counter!("portwarden_workers_lost_total"),
                 Counted::Preempted => counter!("portwarden_preemptions_total"),
                 Counted::Overdue => counter!("portwarden_overdue_total"),

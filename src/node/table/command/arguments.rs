@@ -53,7 +53,7 @@ pub enum InstanceReport {
     /// The table assumes that the instance may still run if it has a liveness handle.
     Unstated,
     MayRun,
-    /// Only the history and the notes of `status` use the exit code.
+    /// No rule of the table uses the exit code.
     Ended {
         exit_code: Option<i32>,
     },

@@ -11,7 +11,8 @@ use crate::values::claim::{Claim, Policy};
 use crate::values::names::{LabelValue, WorkerName};
 use crate::values::owner::Owner;
 
-const SERVICE_LABEL: &str = "app";
+/// The label that names the service of a server.
+pub const SERVICE_LABEL: &str = "app";
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Service {

@@ -103,6 +103,8 @@ pub struct HealthCheck {
     probe: Probe,
     unhealthy_after: Option<Duration>,
     verdict: Verdict,
+    /// The result of the last check before the program was ready.
+    start_failure: Mutex<Option<String>>,
 }
 
 impl HealthCheck {
@@ -114,20 +116,27 @@ impl HealthCheck {
             held: held.clone(),
             unhealthy_after: job.unhealthy_after,
             verdict: Verdict::new(None),
+            start_failure: Mutex::default(),
         })
     }
 
     /// Returns once a check has passed. Logs each new kind of failure.
     pub async fn wait_until_ready(&self) {
         let (name, port) = (self.probe.name(), self.port);
-        let mut last_failure = String::new();
         let log = |failure: String| {
-            if failure != last_failure {
+            let mut last = guard(&self.start_failure);
+            if last.as_ref() != Some(&failure) {
                 info!(target: SUMMARY_TARGET, "waiting for {name} on port {port}: {failure}");
             }
-            last_failure = failure;
+            *last = Some(failure);
         };
         wait_for_success(|| self.check(), self.probe.pauses().until_ready, log).await;
+    }
+
+    /// Describes why the program is not ready yet, as in `/health: 503 Service Unavailable`.
+    pub fn why_not_ready(&self) -> String {
+        let failure = guard(&self.start_failure);
+        format!("{}: {}", self.probe.name(), failure.as_deref().unwrap_or("no response"))
     }
 
     /// Keeps the mark of a ready program up to date. A later call continues with the last verdict.
