@@ -235,7 +235,12 @@ async fn register(number: u32, client: &Client) -> anyhow::Result<v1::ReportRequ
     {
         let (index, used_bytes) = (gpus[0].index, 60 << 30);
         report.ports.push(v1::PortInUse { number: ports[0].number, listening: true, pid });
-        report.handles.push(v1::HandleState { name: name.clone(), token, alive: true });
+        report.handles.push(v1::HandleState {
+            name: name.clone(),
+            token,
+            alive: true,
+            orphan_pid: 0,
+        });
         report.gpus[index as usize] = v1::GpuInUse {
             index,
             processes: 1,

@@ -3519,6 +3519,14 @@ components:
           type: string
         alive:
           type: boolean
+        orphanPid:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: |-
+            With `alive`: the allocation's `portwarden run` and its program have ended, and this is one of the orphaned processes
+            that remain. The leader then marks the allocation as unhealthy. 0: that is not so, or not certain.
     HistoryEnd:
       type: object
       description: How an allocation ended.
@@ -4763,6 +4771,7 @@ components:
       - ALLOCATION_END_UNPROVEN
       - REQUEST_WAITS
       - ACCOUNT_AT_LIMIT
+      - ALLOCATION_HAS_ORPHANS
       type: string
       description: |-
         Later versions add kinds. A problem with an unknown kind is still a problem: show its text and its advice.
@@ -4809,6 +4818,7 @@ components:
         - `ALLOCATION_END_UNPROVEN`: The allocation shows no sign of life, but its agent cannot prove that it has ended.
         - `REQUEST_WAITS`: A request has waited in the queue for more than 6 hours.
         - `ACCOUNT_AT_LIMIT`: An ordinary Unix account is at or near one of its limits.
+        - `ALLOCATION_HAS_ORPHANS`: The allocation's `portwarden run` and its program have ended, and an orphaned process keeps its ports and GPUs.
     Problem.Subject:
       type: object
       description: The objects that a problem concerns. For several of one type, such as three full ranges, this has one of them.
@@ -5920,7 +5930,8 @@ components:
       type: object
       description: |-
         The mark of an instance that runs, but fails its health checks. Service discovery leaves it out while the service has
-        a healthy instance. It keeps its slot, and is not asked to end.
+        a healthy instance. It keeps its slot, and is not asked to end. The leader also sets the mark if `portwarden run` was
+        killed, and only orphaned processes remain.
       required:
       - reason
       - atMs
@@ -6409,6 +6420,7 @@ components:
       - reservedFor
       - memory
       - quarantines
+      - orphanPids
       properties:
         worker:
           type: string
@@ -6442,6 +6454,14 @@ components:
             type: string
           type: object
           description: The reason of each quarantine, by the index of the GPU. This is known also with `unknown`.
+        orphanPids:
+          additionalProperties:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: object
+          description: HandleState.orphan_pid, by the name of the allocation. This can be known also with `unknown`.
     WorkerVerdict:
       type: object
       description: Whether one claim fits on one worker.

@@ -1019,7 +1019,8 @@ fn page_ends_at_its_size_bytes_or_scan_limit() {
 
 #[test]
 fn report_limits_are_exact_and_errors_name_the_field() {
-    let named = |i: usize| v1::HandleState { name: format!("a{i}"), token: 1, alive: true };
+    let named =
+        |i: usize| v1::HandleState { name: format!("a{i}"), token: 1, alive: true, orphan_pid: 0 };
     let drift = v1::Drift { kind: v1::DriftKind::OpenButUnknown.into(), ..Default::default() };
     let port = |n: usize| v1::PortInUse { number: n.min(65_535) as u32, ..Default::default() };
     type Grow<'a> = &'a dyn Fn(&mut v1::ReportRequest, usize);

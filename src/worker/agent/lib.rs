@@ -43,6 +43,7 @@ mod gpu_report;
 mod idle;
 mod leftover_memory;
 mod memory;
+mod orphans;
 mod overdue_holds;
 mod register;
 mod sample;

@@ -16,11 +16,12 @@ use std::ops::RangeInclusive;
 use portwarden_probes::gpus::DriverError;
 use portwarden_probes::loopback::{Listeners, Reach};
 use portwarden_probes::sockets::SocketState;
-use portwarden_probes::{LocalPorts, MASTER_PORT, SampleRequest, Seen, is_instance};
+use portwarden_probes::{LocalPorts, MASTER_PORT, SampleRequest, Seen};
 use portwarden_proto::v1;
 use prost::Message as _;
 
 use super::gpu_report::GpuReport;
+use super::orphans::{has_orphans, has_unknown_container, orphan_of_ended_run};
 use super::worker_view::WorkerView;
 
 /// Maximum number of drift entries in one report. More of them have a single cause, such as a wrong
@@ -80,11 +81,6 @@ impl Plan {
         let gone = gone.filter(|held| !has_unknown_container(held)).map(|held| held.token);
         gone.chain(self.ended_jobs.iter().map(|(token, _)| *token)).collect()
     }
-}
-
-/// Whether a container may outlive the runner, which has not confirmed with its id yet.
-fn has_unknown_container(held: &v1::Allocation) -> bool {
-    held.liveness.is_none() && held.runner.as_ref().is_some_and(|runner| runner.has_container)
 }
 
 /// The `run` of an unconfirmed instance.
@@ -180,8 +176,10 @@ pub fn report(
     let ports = in_use(seen, kernel);
     let handles = plan.names.iter().zip(&seen.alive).filter_map(|(name, alive)| {
         let held = view.allocations.get(name)?;
-        let alive = (*alive)? || has_orphans(held, view, seen)?;
-        Some(v1::HandleState { name: name.clone(), token: held.token, alive })
+        let is_handle_alive = (*alive)?;
+        let alive = is_handle_alive || has_orphans(held, view, seen)?;
+        let orphan_pid = orphan_of_ended_run(held, is_handle_alive, view, seen).unwrap_or(0);
+        Some(v1::HandleState { name: name.clone(), token: held.token, alive, orphan_pid })
     });
     let port = |(number, port): (&u16, &PortUse)| v1::PortInUse {
         number: (*number).into(),
@@ -230,33 +228,6 @@ fn unknown(plan: &Plan, seen: &Seen) -> Option<String> {
         "cannot see whether {name} is running; start the agent in the PID and cgroup namespaces of \
          the host, or run `portwarden release {name} --force --now` once it has ended"
     ))
-}
-
-/// Whether processes that the process of a handle may have started are still running. `None` if
-/// that is unknown.
-fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> Option<bool> {
-    if has_unknown_container(held) {
-        return None;
-    }
-
-    // While the worker is unverified after a restore, a process on the allocation's GPUs may belong
-    // to a later allocation that the backup lacks. So it does not count as an orphan.
-    let is_verified =
-        view.worker.as_ref().is_some_and(|worker| worker.phase() != v1::WorkerPhase::Unverified);
-    let mut named = seen.instances.range((held.name.clone(), 0)..=(held.name.clone(), u64::MAX));
-    let is_found = named.any(|instance| is_instance(instance, held))
-        || has_sidecar_on_gpus(held, seen)
-        || (is_verified && seen.orphan_on_gpus(held).is_some());
-    let may_miss = seen.may_miss_instance(held) || (is_verified && seen.may_miss_orphan(held));
-    (is_found || !may_miss).then_some(is_found)
-}
-
-/// Whether a process outside the container of the handle names the allocation, and uses a GPU. In a
-/// hold, that may be an unrelated program.
-fn has_sidecar_on_gpus(held: &v1::Allocation, seen: &Seen) -> bool {
-    matches!(held.handle(), Some(v1::liveness::Handle::Container(_)))
-        && !held.is_hold()
-        && seen.gpu_programs.keys().any(|pid| seen.is_process_of(*pid, held))
 }
 
 /// The tokens of the ended jobs of an enforcer, except for those whose containers may still run.
@@ -492,7 +463,12 @@ mod tests {
         ]);
         let seen = Seen { alive: vec![Some(true), None, Some(false)], ..Seen::default() };
         let report = report_of(&view, &seen);
-        let state = |name: &str, alive| v1::HandleState { name: name.into(), token: 7, alive };
+        let state = |name: &str, alive| v1::HandleState {
+            name: name.into(),
+            token: 7,
+            alive,
+            orphan_pid: 0,
+        };
         assert_eq!(report.handles, [state("a", true), state("c", false)]);
         assert!(report.unknown.contains("`portwarden release b --force --now`"), "{report:?}");
         assert!(Plan::of(&view, "an earlier boot").wanted.handles.is_empty());
@@ -502,7 +478,7 @@ mod tests {
     fn instance_is_alive_while_a_process_has_its_environment() {
         let view =
             view([held("a", v1::Phase::Bound, &[], 50), held("b", v1::Phase::Bound, &[], 51)]);
-        let instances = [("a".into(), 7), ("b".into(), 6)].into();
+        let instances = [(("a".into(), 7), 60), (("b".into(), 6), 61)].into();
         let seen = Seen { alive: vec![Some(false); 2], instances, ..Seen::default() };
         let alive: Vec<_> = report_of(&view, &seen).handles.iter().map(|h| h.alive).collect();
         assert_eq!(alive, [true, false]);
@@ -519,6 +495,56 @@ mod tests {
         assert!(report_of(&restored, &seen).handles[0].alive, "the process has the old token");
     }
 
+    /// Returns the orphan that is reported for a `run` with pid 49, whose instance has this handle.
+    fn orphan_of_run(handle: Handle, seen: &Seen) -> u32 {
+        let (name, mut held) = held("a", v1::Phase::Bound, &[], 50);
+        held.liveness.as_mut().unwrap().handle = Some(handle);
+        let process = Some(v1::Process { pid: 49, start_ticks: 49 });
+        held.runner = Some(v1::Runner { process, ..Default::default() });
+        report_of(&view([(name, held)]), seen).handles[0].orphan_pid
+    }
+
+    /// A sample in which process 60 has the environment of the allocation.
+    fn with_processes(is_handle_alive: bool, others: &[Process]) -> Seen {
+        Seen {
+            alive: vec![Some(is_handle_alive)],
+            processes: others.iter().cloned().chain([process(60, 1)]).collect(),
+            has_all_processes: true,
+            instances: [(("a".into(), 7), 60)].into(),
+            ..Seen::default()
+        }
+    }
+
+    #[test]
+    fn orphan_is_named_once_the_run_and_its_program_have_certainly_ended() {
+        let orphan =
+            |seen| orphan_of_run(Handle::Process(v1::Process { pid: 50, start_ticks: 50 }), &seen);
+        let zombie = Process { dead: true, ..process(49, 1) };
+
+        assert_eq!(orphan(with_processes(false, &[zombie])), 60);
+        assert_eq!(orphan(with_processes(false, &[process(49, 1)])), 0, "`run` is ending it");
+        assert_eq!(orphan(with_processes(true, &[process(50, 1)])), 0, "the program has survived");
+        assert_eq!(orphan(Seen { has_all_processes: false, ..with_processes(true, &[]) }), 0);
+
+        let engine = Process { group: 50, ..process(61, 1) };
+        let gpu_programs = [(61, Default::default())].into();
+        assert_eq!(orphan(Seen { gpu_programs, ..with_processes(true, &[engine]) }), 61);
+    }
+
+    #[test]
+    fn running_container_is_no_orphan() {
+        let container = || Handle::Container("0123456789ab".into());
+        assert_eq!(orphan_of_run(container(), &with_processes(true, &[])), 0);
+        assert_eq!(orphan_of_run(container(), &with_processes(false, &[])), 60);
+
+        // The job has not named its container, so the handle is that of `docker run`.
+        let client = Handle::Process(v1::Process { pid: 50, start_ticks: 50 });
+        let contained = Process { inner_pids: vec![1], ..process(60, 1) };
+        let seen =
+            Seen { processes: [contained].into_iter().collect(), ..with_processes(false, &[]) };
+        assert_eq!(orphan_of_run(client, &seen), 0);
+    }
+
     #[test]
     fn program_of_a_restored_handover_is_found_by_its_environment() {
         let token = portwarden_table::RESTORE_GAP;
@@ -528,7 +554,7 @@ mod tests {
             (name, v1::Allocation { holder, token, first_token: token, ..held })
         }));
 
-        let instances = [("loading".into(), 7)].into();
+        let instances = [(("loading".into(), 7), 60)].into();
         let seen = Seen { alive: vec![Some(false); 2], instances, ..Seen::default() };
         let alive: Vec<_> = report_of(&view, &seen).handles.iter().map(|h| h.alive).collect();
         assert_eq!(alive, [true, false]);

@@ -113,9 +113,11 @@ pub struct Seen {
     /// host.
     pub alive: Vec<Option<bool>>,
     pub processes: Processes,
-    /// The allocations that the environments of living processes name. They are read only if the
-    /// process of a handle has ended.
-    pub instances: BTreeSet<AllocationId>,
+    /// A process that `processes` lacks has certainly ended. This is set only if there are handles.
+    pub has_all_processes: bool,
+    /// The allocations that the environments of living processes name, each with such a process.
+    /// They are read only if the process of a handle has ended.
+    pub instances: BTreeSet<(AllocationId, u32)>,
     /// The users with a process whose environment is needed, but unknown. `None` if that user is
     /// root or unknown.
     pub unread_users: BTreeSet<Option<String>>,
@@ -386,11 +388,15 @@ impl Host for Linux {
             }
         }
 
-        seen.alive = check_liveness(handles, &seen.processes);
+        seen.has_all_processes = !handles.is_empty()
+            && seen.processes.unread.is_none()
+            && processes::blind_spot().is_none();
+        seen.alive = check_liveness(handles, &seen);
         let ended = handles.iter().zip(&seen.alive).filter(|(_, alive)| **alive == Some(false));
         let starts = ended.filter_map(|(handle, _)| Some(process_of(handle)?.start_ticks));
         if let Some(first) = starts.min() {
-            seen.instances = seen.read_instances(first).into_values().collect();
+            let named = seen.read_instances(first).into_iter();
+            seen.instances = named.map(|(pid, instance)| (instance, pid)).collect();
         }
         Ok(seen)
     }
@@ -441,14 +447,13 @@ fn process_of(handle: &Handle) -> Option<&v1::Process> {
 ///
 /// Each cgroup and container needs reads of its own. Those that are left after [`CGROUPS_TIMEOUT`]
 /// are unknown.
-fn check_liveness(handles: &[Handle], all: &Processes) -> Vec<Option<bool>> {
-    let is_alive = all.liveness();
+fn check_liveness(handles: &[Handle], seen: &Seen) -> Vec<Option<bool>> {
+    let is_alive = seen.processes.liveness();
     let began = Instant::now();
-    let sees_all = LazyCell::new(|| all.unread.is_none() && processes::blind_spot().is_none());
     let cgroups = LazyCell::new(|| cgroups::Hierarchies::mounted().ok());
     let check = |handle: &Handle| match handle {
         Handle::Process(process) if is_alive(process) => Some(true),
-        Handle::Process(_) => sees_all.then_some(false),
+        Handle::Process(_) => seen.has_all_processes.then_some(false),
         _ if began.elapsed() > CGROUPS_TIMEOUT => None,
         Handle::Cgroup(path) => cgroups.as_ref()?.is_populated(path),
         Handle::Container(id) => cgroups.as_ref()?.is_container_populated(id),

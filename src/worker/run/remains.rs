@@ -63,18 +63,13 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Remains>
 
     // All descendants of the program inherit its environment, including those that left its process
     // group.
-    if let Some((pid, _)) =
-        seen.read_instances(0).iter().find(|(_, instance)| is_instance(instance, held))
-    {
-        return Ok(Remains::Orphan(describe_process(*pid)));
-    }
-
-    if !held.gpus.is_empty() {
-        read_gpus(&mut seen)?;
-    }
-    if let Some(pid) = seen.orphan_on_gpus(held) {
+    let named = seen.read_instances(0).into_iter().find(|(_, named)| is_instance(named, held));
+    let gpus_read = if held.gpus.is_empty() { Ok(()) } else { read_gpus(&mut seen) };
+    if let Some(pid) = seen.orphan_on_gpus(held).or(named.map(|(pid, _)| pid)) {
         return Ok(Remains::Orphan(describe_process(pid)));
     }
+
+    gpus_read?;
     if seen.may_miss_orphan(held) || seen.may_miss_instance(held) {
         return Err(io::Error::other("a GPU or a process of the allocation has not responded"));
     }

@@ -11,8 +11,9 @@ use portwarden_runner::spawned::{
 };
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::{
-    SERVE, allocate, cluster_with_agent, confirm, get, get_worker, quarantined, run_server,
-    start_agent, wait_for_reports, wait_until_bound, wait_until_quarantined, worker_here,
+    SERVE, allocate, cluster_with_agent, confirm, get, get_worker, node_with_gpu_agent,
+    quarantined, run_program, run_server, start_agent, wait_for_reports, wait_until_bound,
+    wait_until_quarantined, worker_here,
 };
 use serde_json::{Value, json};
 
@@ -198,8 +199,8 @@ fn gpustack_4557_and_nomad_4285() {
 fn orphaned_process_keeps_its_port_until_it_ends() {
     let (cluster, first, _agent) = cluster_with_agent(1);
     let pid = cluster.dir().join("survivor");
-    // The kernel kills the shell when its supervisor dies, but not the children of the shell.
-    let script = format!("{} & echo $! > {}; wait", server().join(" "), pid.display());
+    // The kernel kills the shell when its supervisor dies, but no process in another session.
+    let script = format!("setsid {} & echo $! > {}; wait", server().join(" "), pid.display());
     let args = [
         "run",
         "a",
@@ -230,6 +231,35 @@ fn orphaned_process_keeps_its_port_until_it_ends() {
     wait_for("the agent to report the port as closed", || {
         (cluster.cli(&full).code() == 0).then_some(())
     });
+}
+
+/// The lease outlasts the test, so only the agent can report that the server is dead.
+#[test]
+fn server_with_only_orphans_keeps_its_gpu_and_is_no_longer_preferred() {
+    let (cluster, _agent, _) = node_with_gpu_agent();
+    let flags = ["--ports", "1", "--label", "app=llm", "--lease-ttl", "1h"];
+    let _healthy = run_server(&cluster, "healthy", &flags);
+    let pid_file = cluster.dir().join("engine");
+    let script =
+        format!("setsid sleep 1000 & echo $! >{}; exec {}", pid_file.display(), server().join(" "));
+    let flags = [&flags[..], &["--gpus", "1"]].concat();
+    let mut run = run_program(&cluster, "dead", &flags, &["sh", "-c", &script]);
+    let engine = wait_for_pid(&pid_file);
+    let listed = || cluster.line("resolve --selector app=llm").stdout().lines().count();
+    wait_for("both servers", || (listed() == 2).then_some(()));
+
+    run.kill();
+    let orphan = format!("orphaned process {engine} ");
+    wait_for_problem(&cluster, Kind::AllocationHasOrphans, &orphan);
+    wait_for("the end of its listing", || (listed() == 1).then_some(()));
+    let mut stop = Spawned::cli(&cluster, &["stop", "dead"]);
+    stop.wait_for_stderr(&orphan);
+    wait_for_reports(&cluster, 4.0);
+    assert_eq!(cluster.line("allocate next --gpus 1").code(), 5);
+
+    send(engine, "KILL");
+    assert_eq!(stop.ended(), 0, "{}", stop.stderr());
+    cluster.line("allocate next --gpus 1").ok();
 }
 
 /// A supervisor is paused for longer than its lease. Its program continues, and the allocation

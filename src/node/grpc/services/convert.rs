@@ -314,6 +314,10 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
         number: request.sample,
         in_use: in_use.into_iter().collect(),
         handles: handles.into_iter().collect(),
+        orphans: (request.handles.iter())
+            .filter(|handle| handle.orphan_pid != 0)
+            .filter_map(|handle| Some((handle.name.parse().ok()?, handle.orphan_pid)))
+            .collect(),
         closed: closed.into_iter().collect(),
         gpus: gpus.into_iter().collect(),
         gpu_faults: gpu_faults.into_iter().collect(),

@@ -228,9 +228,11 @@ impl TableStats {
 }
 
 /// Describes the allocations that have not ended in time. Every program with a GPU lingers while it
-/// shuts down, which is no problem. On a lost worker, the worker is the problem.
+/// shuts down, which is no problem. On a lost worker, the worker is the problem. Orphans have a
+/// problem of their own, which names a process.
 fn overdue_problems(state: &State) -> Vec<Problem> {
-    let counts = |held: &Allocation| held.overdue && !held.observed.worker_lost;
+    let counts =
+        |held: &Allocation| held.overdue && !held.observed.worker_lost && !held.has_only_orphans();
     let mut problems = Vec::new();
 
     let mut lingering = state.lingering().filter(|held| counts(held));

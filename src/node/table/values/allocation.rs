@@ -169,6 +169,15 @@ impl Allocation {
         self.unhealthy.as_ref().is_some_and(|mark| mark.starting)
     }
 
+    /// Whether the agent has seen that the `run` and its program have ended, while other processes
+    /// keep the allocation. Unlike a server that fails its checks, this one cannot recover.
+    ///
+    /// This is false if the allocation already had an unhealthy mark, which keeps its reason.
+    pub fn has_only_orphans(&self) -> bool {
+        let mark = self.unhealthy.as_ref();
+        self.taken_from.is_none() && mark.is_some_and(|mark| mark.reason == Unhealthy::ONLY_ORPHANS)
+    }
+
     pub fn liveness(&self) -> Option<&Liveness> {
         self.lifecycle.confirmation()?.liveness.as_deref()
     }

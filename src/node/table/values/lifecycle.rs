@@ -120,6 +120,12 @@ pub struct Unhealthy {
     pub at: Millis,
 }
 
+impl Unhealthy {
+    /// The reason with which the leader sets the mark if only orphaned processes remain. It cannot
+    /// change, because marks outlive an upgrade.
+    pub const ONLY_ORPHANS: &str = "its `run` has ended, and only orphaned processes remain";
+}
+
 /// The mark of an instance that its holder has taken out of service discovery, so that it can
 /// finish its requests. The mark is final, and does not ask the instance to end.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]

@@ -7,7 +7,7 @@
 //! The jobs of a cluster that is gone have no stop marks. They are *given up*: a `run` on this
 //! machine gets SIGTERM, and a job on another machine may continue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
@@ -39,6 +39,8 @@ const NO_HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Allocations that were asked to end, by name.
 type Marked = BTreeMap<String, v1::Allocation>;
+/// The pid of an orphaned process, by the name of the allocation that it keeps.
+type OrphanPids = BTreeMap<String, u32>;
 
 /// The result of a stop.
 #[derive(Default)]
@@ -289,9 +291,11 @@ async fn wait_for_ends(
     };
     timeout(wait.unwrap_or(NO_HOLDER_TIMEOUT), ended).await.unwrap_or(Ok(()))?;
 
+    let orphans = find_orphans(client, left).await;
+    let waits = left.values().map(|held| describe_wait(held, &orphans));
     let running =
         running_in(signalled).map(|name| format!("{name}: its `run` has received SIGTERM"));
-    Ok(left.values().map(describe_wait).chain(running).collect())
+    Ok(waits.chain(running).collect())
 }
 
 /// Waits while `is_awaited` holds for an allocation in `left`, and removes each allocation from
@@ -310,10 +314,13 @@ async fn wait_while(
     let mut reported = BTreeMap::new();
 
     while left.values().any(is_awaited) {
-        let is_quiet = Instant::now() < quiet_until;
-        for held in left.values() {
-            if !is_quiet && reported.insert(held.name.clone(), held.phase) != Some(held.phase) {
-                note(&format!("waiting for {}", describe_wait(held)));
+        if Instant::now() >= quiet_until {
+            let orphans = find_orphans(client, left).await;
+            for held in left.values() {
+                let wait = describe_wait(held, &orphans);
+                if reported.insert(held.name.clone(), wait.clone()).as_ref() != Some(&wait) {
+                    note(&format!("waiting for {wait}"));
+                }
             }
         }
 
@@ -335,9 +342,30 @@ async fn wait_while(
     Ok(())
 }
 
+/// Asks the leader for the orphans that keep these allocations. Such an allocation has an unhealthy
+/// mark. The result only improves a message, so a failed call is ignored.
+async fn find_orphans(client: &Client, left: &Marked) -> OrphanPids {
+    let marked = left.values().filter(|held| held.unhealthy.is_some());
+    let workers: BTreeSet<_> = marked.map(|held| held.worker.clone()).collect();
+
+    let mut orphans = OrphanPids::new();
+    for worker in workers {
+        let request = v1::ListUsageRequest { worker, ..Default::default() };
+        let Ok(listing) = client.failing_fast().worker_usage(request).await else { break };
+        orphans.extend(listing.items.into_iter().flat_map(|usage| usage.orphan_pids));
+    }
+    orphans
+}
+
 /// Describes what has to happen before an allocation ends.
-fn describe_wait(held: &v1::Allocation) -> String {
+fn describe_wait(held: &v1::Allocation, orphans: &OrphanPids) -> String {
     let v1::Allocation { name, worker, .. } = held;
+    if let Some(pid) = orphans.get(name) {
+        return format!(
+            "{name} on {worker}: its `run` has ended; end the orphaned process {pid} yourself"
+        );
+    }
+
     let instance = held.handle().map_or("the instance".into(), ToString::to_string);
     let what = match held.lease {
         0 if held.is_hold() => format!(

@@ -433,6 +433,21 @@ impl From<Problem> for v1::Problem {
                 ),
                 "End its processes on the worker.",
             ),
+            Problem::OrphansRemain { count, holder: Holder { name, owner, worker }, pid } => {
+                let others = match count {
+                    1 => String::new(),
+                    _ => format!("; {count} allocations of that worker have only orphans"),
+                };
+                message(
+                    Kind::AllocationHasOrphans,
+                    of_allocation(&name, &worker),
+                    format!(
+                        "the `run` of {name} of {owner} has ended, and the orphaned process {pid} \
+                         keeps its ports and GPUs on worker {worker}{others}"
+                    ),
+                    format!("End that process on the worker, for example with `kill {pid}`."),
+                )
+            }
             Problem::EndsUnprovable { first, others, has_more } => message(
                 Kind::AllocationEndUnproven,
                 Some(Subject { allocation: Some(first.to_string()), ..Subject::default() }),

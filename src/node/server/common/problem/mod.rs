@@ -215,6 +215,12 @@ pub(crate) enum Problem {
         reason: String,
     },
     AllocationOverdue(Holder),
+    /// Only orphaned processes remain of `count` allocations on one worker.
+    OrphansRemain {
+        count: u64,
+        holder: Holder,
+        pid: u32,
+    },
     /// No evidence can end these allocations. `has_more` is set if `others` is cut off.
     EndsUnprovable {
         first: InstanceName,

@@ -51,6 +51,7 @@
 //! | the GPUs are vacant | the same, without ports | reclaimed | `zombie_after` |
 //! | nothing | a lingering allocation without a handle, ports and GPUs | reclaimed | `zombie_after` |
 //! | the ports were never in use, and the GPUs are vacant | the same, without a lease; if it was granted as `bound`, its claim must set `confirm_within` | reclaimed | its whole `confirm_within` |
+//! | its `run` and its program have ended, and orphaned processes remain | an allocation of `run` that was not taken over | kept, and marked as unhealthy | one sample |
 //! | a process listens on a free port | a port that was never granted, or a sample of the newest revision | quarantined | one sample |
 //! | a free port is in use in another way | any free port | quarantined | [`FOREIGN_SAMPLES`] |
 //! | all ports and GPUs in use belong to allocations, and no handle is gone | a worker that was restored from a backup | verified | one sample |
@@ -93,7 +94,7 @@ use portwarden_table::limits::QUARANTINE_PORTS_MAX;
 use portwarden_table::{
     Actor, Allocation, Cause, ChangeKind, Command, GPU_OVERHEAD_BYTES, Gpu, GpuShare, GpuSpec,
     HeldGpu, Holder, InstanceName, Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source,
-    State, SuspectGpu, Token, Worker, WorkerIdentity, WorkerName, WorkerPhase,
+    State, SuspectGpu, Token, Unhealthy, Worker, WorkerIdentity, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 
@@ -148,6 +149,8 @@ pub struct Sample {
     /// For each allocation whose process or container the agent can check: the token of the
     /// allocation, and whether the process or container is alive.
     pub handles: BTreeMap<InstanceName, (Token, bool)>,
+    /// For each allocation in `handles` of which only orphaned processes remain: one of their pids.
+    pub orphans: BTreeMap<InstanceName, u32>,
     /// Allocations whose ports are closed now, but of which the agent has seen a port in use
     /// before.
     pub closed: BTreeSet<InstanceName>,
@@ -708,6 +711,30 @@ pub(super) fn attributed_gpus(context: SampleContext<'_>) -> impl Iterator<Item 
     sampled.filter(move |(gpu, seen)| seen.processes == 0 || gpu.holders().all(had_handle))
 }
 
+/// The allocations of which only orphaned processes remain, each with the pid of one. After a
+/// takeover, the end of the first holder's `run` shows nothing.
+pub(super) fn orphaned(context: SampleContext<'_>) -> impl Iterator<Item = (&Allocation, u32)> {
+    let SampleContext { state, worker, sample, .. } = context;
+    sample.orphans.iter().filter_map(move |(name, pid)| {
+        let held = state.allocation(name)?;
+        let applies = held.worker == worker.name
+            && held.taken_from.is_none()
+            && sample.handles.get(name) == Some(&(held.token, true));
+        applies.then_some((&**held, *pid))
+    })
+}
+
+/// The commands that make service discovery prefer other servers to those that have only orphans.
+/// A `run` that has ended does not return, so these commands are valid however late they arrive.
+fn marks_of_orphans(context: SampleContext<'_>) -> impl Iterator<Item = Command> {
+    let unmarked = orphaned(context).filter(|(held, _)| held.unhealthy.is_none());
+    unmarked.map(|(held, _)| Command::SetHealth {
+        name: held.name().clone(),
+        token: held.token,
+        failure: Some(Unhealthy::ONLY_ORPHANS.into()),
+    })
+}
+
 impl WorkerEvidence {
     /// Counts a sample. Returns the commands to propose, or the reason why the sample does not
     /// count.
@@ -831,6 +858,7 @@ impl WorkerEvidence {
         }
 
         commands.extend(self.marks_of_open_ports(context).take(COMMANDS_MAX));
+        commands.extend(marks_of_orphans(context).take(COMMANDS_MAX));
         commands
     }
 

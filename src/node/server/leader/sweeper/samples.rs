@@ -11,9 +11,9 @@ use portwarden_table::{Applied, Command, Event, InstanceName, Leader, Origin, Wo
 use portwarden_util::guard;
 use tokio::time::Instant;
 
-use super::evidence::{Drift, SampleContext, WorkerEvidence, attributed_gpus};
+use super::evidence::{Drift, SampleContext, WorkerEvidence, attributed_gpus, orphaned};
 use super::usage::{Measurement, Measurements};
-use crate::common::problem::Problem;
+use crate::common::problem::{Holder, Problem};
 
 /// Maximum number of allocations with closed ports that the status names, and of problems of single
 /// workers.
@@ -163,6 +163,9 @@ impl Sweeps {
                 revision,
                 gpus,
                 memory: sample.memory.clone(),
+                orphan_pids: orphaned(context)
+                    .map(|(held, pid)| (held.name().to_string(), pid))
+                    .collect(),
                 observed_for,
             }));
         }
@@ -252,7 +255,7 @@ fn listed<'a>(mut names: impl Iterator<Item = &'a InstanceName>) -> String {
 }
 
 /// Describes the problems of a worker that its sample shows: a lasting unknown, foreign processes
-/// on granted GPUs, the agent's own findings about GPUs, and gaps in the enforcement.
+/// on granted GPUs, the agent's own findings about GPUs, gaps in the enforcement, and orphans.
 fn reported_problems(context: SampleContext<'_>) -> Vec<Problem> {
     let sample = context.sample;
     let worker = || context.worker.name.clone();
@@ -275,6 +278,12 @@ fn reported_problems(context: SampleContext<'_>) -> Vec<Problem> {
     }
     for what in sample.enforcement_problems.iter().cloned() {
         problems.push(Problem::EnforcementGap { worker: worker(), what });
+    }
+
+    let mut orphaned = orphaned(context);
+    if let Some((held, pid)) = orphaned.next() {
+        let count = 1 + orphaned.count() as u64;
+        problems.push(Problem::OrphansRemain { count, holder: Holder::of(held), pid });
     }
     problems
 }

@@ -8,6 +8,7 @@ mod gpus;
 mod holds;
 mod idle_gpus;
 mod instances;
+mod orphans;
 mod ports;
 mod reporting;
 mod restores;
@@ -64,6 +65,7 @@ fn sample() -> Sample {
         number: 0,
         in_use: BTreeMap::new(),
         handles: BTreeMap::new(),
+        orphans: BTreeMap::new(),
         closed: BTreeSet::new(),
         gpus: BTreeMap::new(),
         gpu_faults: BTreeMap::new(),

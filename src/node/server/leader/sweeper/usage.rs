@@ -30,6 +30,7 @@ pub(super) struct Measurement {
     pub revision: Revision,
     pub gpus: BTreeMap<u32, GpuUse>,
     pub memory: Vec<v1::MemoryInUse>,
+    pub orphan_pids: BTreeMap<String, u32>,
     /// For how long this leader had received samples of this agent process without a gap.
     pub observed_for: Duration,
 }
@@ -65,6 +66,7 @@ pub(super) fn of_worker(
         quarantines.map(|(index, quarantine)| (index, quarantine.reason.clone())).collect();
     if let Some(last) = last.filter(|last| last.received.elapsed() <= lost_after) {
         usage.memory.clone_from(&last.memory);
+        usage.orphan_pids.clone_from(&last.orphan_pids);
     }
 
     let unknown = match last.map(|last| (last, last.received.elapsed())) {
