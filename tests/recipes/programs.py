@@ -16,11 +16,15 @@ import sys
 import threading
 import time
 from argparse import ArgumentParser, Namespace
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 CONTAINER_STOP_TIMEOUT = 10.0
+ENGINE_TIMEOUT = 2.0
+
+# The check of each HTTP path, or `None` if the path always succeeds.
+Checks = Mapping[str, Callable[[], bool] | None]
 
 
 def parse(arguments: Sequence[str], *flags: str) -> Namespace:
@@ -41,13 +45,12 @@ def parse(arguments: Sequence[str], *flags: str) -> Namespace:
     return parser.parse_args(arguments)
 
 
-def listen(port: int, host: str = "0.0.0.0", *, reuse_port: bool = False, health: str = "") -> None:
-    """Listens on a port until the process ends. `health` is the only HTTP path that exists."""
+def listen(port: int, host: str = "0.0.0.0", *, health: Checks | None = None) -> None:
+    """Listens on a port until the process ends. `health` has the only HTTP paths that exist."""
     is_dual = host == "::"
     listener = socket.create_server(
         (host, port),
         family=socket.AF_INET6 if is_dual else socket.AF_INET,
-        reuse_port=reuse_port,
         dualstack_ipv6=is_dual,
     )
     if health:
@@ -59,11 +62,16 @@ def listen(port: int, host: str = "0.0.0.0", *, reuse_port: bool = False, health
         file.write(f"{port}\n")
 
 
-def serve_health(listener: socket.socket, path: str) -> None:
+def serve_health(listener: socket.socket, checks: Checks) -> None:
     while True:
         connection, _ = listener.accept()
         with connection, suppress(OSError):
-            status = 200 if connection.recv(65536).startswith(f"GET {path} ".encode()) else 404
+            path = connection.recv(65536).decode().removeprefix("GET ").partition(" ")[0]
+            if path not in checks:
+                status = 404
+            else:
+                check = checks[path]
+                status = 200 if check is None or check() else 503
             connection.sendall(f"HTTP/1.1 {status} \r\nContent-Length: 0\r\n\r\n".encode())
 
 
@@ -73,8 +81,29 @@ def listen_as_store(port: int) -> None:
 
 
 def vllm(arguments: Sequence[str]) -> None:
+    """The API server of vLLM 0.36. Only `/health_generate` needs a response of the engine."""
     given = parse(arguments, "serve", "model", "--port=N")
-    listen(given.port, reuse_port=True, health="/health")
+    channel, of_engine = socket.socketpair()
+    channel.settimeout(ENGINE_TIMEOUT)
+    # The real engine sets its title, after which `/proc` no longer shows its environment.
+    command = [sys.executable, __file__, "vllm_engine"]
+    process = subprocess.Popen(command, stdin=of_engine, env={"SLOW_SHUTDOWN": "/nonexistent"})
+    print(f"engine {process.pid}", flush=True)
+
+    def generates() -> bool:
+        with suppress(OSError):
+            channel.send(b"?")
+            return bool(channel.recv(64))
+        return False
+
+    listen(given.port, health={"/health": None, "/health_generate": generates})
+
+
+def vllm_engine(_: Sequence[str]) -> None:
+    """A child in the process group of the API server, which outlives its parent."""
+    with suppress(OSError):
+        while request := os.read(0, 64):
+            os.write(0, request)
 
 
 def vllm_rank() -> None:
@@ -89,7 +118,7 @@ def vllm_rank() -> None:
 def sglang(arguments: Sequence[str]) -> None:
     given = parse(arguments, "--model-path=PATH", "--host=A", "--port=N", "--nccl-port=N")
     listen_as_store(given.nccl_port)
-    listen(given.port, given.host, health="/health")
+    listen(given.port, given.host, health={"/health": None})
 
 
 def python(arguments: Sequence[str]) -> None:
@@ -132,7 +161,7 @@ def deepspeed(arguments: Sequence[str]) -> None:
 def tritonserver(arguments: Sequence[str]) -> None:
     ports = ["--http-port=N", "--grpc-port=N", "--metrics-port=N"]
     given = parse(arguments, "--model-repository=PATH", *ports)
-    listen(given.http_port, health="/v2/health/ready")
+    listen(given.http_port, health={"/v2/health/ready": None})
     for port in (given.grpc_port, given.metrics_port):
         listen(port)
 
@@ -199,7 +228,17 @@ def container(arguments: Sequence[str]) -> None:
 
 PROGRAMS = {
     program.__name__: program
-    for program in (vllm, python, ray, torchrun, deepspeed, tritonserver, docker, container)
+    for program in (
+        vllm,
+        vllm_engine,
+        python,
+        ray,
+        torchrun,
+        deepspeed,
+        tritonserver,
+        docker,
+        container,
+    )
 }
 
 

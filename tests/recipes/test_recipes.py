@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import select
 import shutil
 import signal
 import socket
@@ -180,6 +181,29 @@ def test_gpu_is_held_while_a_server_shuts_down_after_ctrl_c(host: Host) -> None:
             host.slow_shutdown.unlink()
         process.wait(TIMEOUT)
     host.client.release(host.client.allocate(ALL_GPUS))
+
+
+def pid_of_engine(host: Host, name: str) -> int:
+    [pid] = re.findall(r"^engine (\d+)$", (host.directory / f"{name}.log").read_text(), re.M)
+    return int(pid)
+
+
+def test_vllm_is_unhealthy_while_its_engine_hangs(host: Host) -> None:
+    with host.running("vLLM", "sh", 0) as name:
+        engine = pid_of_engine(host, name)
+        os.kill(engine, signal.SIGSTOP)
+        wait_for(lambda: host.client.get(name).unhealthy, "the mark", 30 + TIMEOUT)
+        os.kill(engine, signal.SIGCONT)
+
+
+def test_engine_of_vllm_ends_when_run_is_killed(host: Host) -> None:
+    with host.running("vLLM", "sh", 0) as name:
+        engine = os.pidfd_open(pid_of_engine(host, name))
+        # The program has its own process group, so this reaches only the shell and `run`.
+        os.killpg(host.processes[name].pid, signal.SIGKILL)
+        assert select.select([engine], [], [], TIMEOUT)[0], "the engine has survived"
+        os.close(engine)
+    wait_for(lambda: not host.client.allocations(), "the agent sees the end")
 
 
 def test_hold_frees_its_gpu_only_after_its_process_has_ended(host: Host) -> None:

@@ -6,7 +6,8 @@
 //!   once.
 //! - The supervisor is a child subreaper: every orphaned descendant becomes its child. So all
 //!   processes of the program have ended when the supervisor has no child left.
-//! - The kernel kills the program when the thread that started it ends (`PR_SET_PDEATHSIG`).
+//! - The kernel kills the program when the thread that started it ends (`PR_SET_PDEATHSIG`). If
+//!   the program leads a process group, a [`KillSwitch`] ends all of that group.
 //!
 //! A [`Child`] reaps all children of this process. It belongs on the main thread, where its scans
 //! of `/proc` delay no other task.
@@ -36,6 +37,7 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, timeout};
 
 use super::freeze::{Frozen, freeze};
+use super::kill_switch::KillSwitch;
 use super::signals::{self, Received, SUSPENDING, Sender, TERMINATING};
 
 /// Longest time between two checks whether the program has ended, because a scan of `/proc` can
@@ -95,6 +97,7 @@ pub struct Child {
     is_suspending: bool,
     /// The last signal that requested termination, and when it arrived.
     termination: Option<(Received, Instant)>,
+    _kill_switch: Option<KillSwitch>,
 }
 
 /// Starts a program. The caller must be in a tokio runtime.
@@ -107,9 +110,8 @@ pub fn start(program: Program) -> io::Result<Child> {
     let has_terminal = processes::foreground_group().is_some();
 
     let mut command = program.command();
-    if !has_terminal {
-        command.process_group(0);
-    }
+    // With a terminal, the group can have other programs, such as the rest of a pipeline.
+    let kill_switch = if has_terminal { None } else { give_own_group(&mut command) };
     if let Some(entry) = program.entry {
         // SAFETY: between fork and exec, the closure only makes system calls.
         unsafe { command.pre_exec(move || entry.send()) };
@@ -140,7 +142,17 @@ pub fn start(program: Program) -> io::Result<Child> {
         has_siblings,
         is_suspending: false,
         termination: None,
+        _kill_switch: kill_switch,
     })
+}
+
+/// Makes the program the leader of a new process group. A sandbox may not support the switch.
+fn give_own_group(command: &mut Command) -> Option<KillSwitch> {
+    command.process_group(0);
+    let warn = |error: &io::Error| {
+        tracing::warn!("children of the program will survive if `run` is killed: {error}");
+    };
+    KillSwitch::for_group_of(command).inspect_err(warn).ok()
 }
 
 impl Child {

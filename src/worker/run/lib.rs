@@ -31,9 +31,9 @@
 //! - The caller has a hold with the name of the job: the program runs in it ([`reuse`]).
 //! - The program is one rank of a job on several machines: see [`gang`].
 //! - The lease is lost: see [`holder`].
-//! - `run` itself is killed: the kernel kills the program. Processes that the program has started
-//!   may survive. The agent finds them by their environment, and the allocation stays. An agent
-//!   with `--enforce` kills them.
+//! - `run` itself is killed: the kernel kills the program, and its process group if it has its own
+//!   ([`kill_switch`]). The agent finds other survivors by their environment, and the allocation
+//!   stays. An agent with `--enforce` kills them.
 //!
 //! Invariant: `run` releases an allocation only after every process that the program has started
 //! has ended, including daemons that have left its process group. A release tells the cluster that
@@ -53,6 +53,7 @@ mod handover;
 mod health;
 mod holder;
 mod inherited;
+mod kill_switch;
 mod machine;
 mod memory;
 mod monitor;

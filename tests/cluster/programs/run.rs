@@ -202,6 +202,19 @@ fn daemon_is_stopped_before_its_port_is_released() {
     assert_nothing_left(&cluster);
 }
 
+/// The child ignores all signals that it can, and has no environment by which it could be found.
+#[test]
+fn process_group_of_the_program_ends_when_run_is_killed() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 1);
+    let script = "trap '' HUP TERM IO; env -i sleep 1000 & echo $!; wait";
+    let mut run = run_program(&cluster, "a", &["--ports", "1"], &["sh", "-c", script]);
+    let child = wait_for("the pid of the child", || run.stdout().trim().parse().ok());
+
+    run.kill();
+    wait_for("the end of the child", || (!is_running(child)).then_some(()));
+}
+
 #[test]
 fn listener_of_another_process_does_not_count_as_the_program() {
     let cluster = Cluster::start(3);
