@@ -251,11 +251,10 @@ fn answer(command: BatchCommand) -> BatchResult {
     };
     let answer = command.command.map(|command| match command {
         Command::Release(request) => Answer::Release(v1::ReleaseResponse {
-            lingering: false,
-            place_ended: false,
             released: true,
             allocation: Some(granted(request.name.clone(), request.name)),
             revision: TOKEN,
+            ..Default::default()
         }),
         Command::Allocate(request) => {
             let of = |claim: v1::Claim| granted(claim.name, claim.uid);

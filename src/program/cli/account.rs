@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt as _;
 use nix::unistd::geteuid;
 use portwarden_client::Client;
 use portwarden_daemon::paths;
-use portwarden_jobs::names::{User, qualify_for};
-use portwarden_jobs::{Store, Submission, account_name};
+use portwarden_jobs::{Location, Store, Submission, Submitter, account_name};
+use portwarden_user::names::{User, qualify_for};
 
 use crate::error::usage;
 use crate::globals::Globals;
@@ -33,14 +33,18 @@ pub fn qualify(name: &str) -> String {
 
 /// The user of this command, as the cluster identifies it.
 pub async fn user(globals: &Globals, client: &Client) -> anyhow::Result<User> {
-    let user = User {
-        caller: caller(),
-        is_unix_user: globals.is_unix_user()?,
-        account: caller(),
-        store: store().ok().filter(|store| store.dir.exists()),
-        note: output::note,
-    };
+    let user = User { caller: caller(), is_unix_user: globals.is_unix_user()?, note: output::note };
     Ok(user.identified_by(&client.failing_fast().with_timeout(globals.optional_timeout())).await)
+}
+
+/// Adds the files of this account's jobs to a user.
+pub fn submitter(user: User) -> Submitter {
+    Submitter { user, account: caller(), store: store().ok().filter(|store| store.dir.exists()) }
+}
+
+/// The settings of a job scheduler that this command starts.
+pub fn location(globals: &Globals) -> anyhow::Result<Location> {
+    Ok(Location { worker: globals.own_worker()?, connection: globals.connection()? })
 }
 
 pub fn store() -> anyhow::Result<Store> {

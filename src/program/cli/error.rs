@@ -15,7 +15,7 @@
 //!
 //! Errors of the cluster arrive as [`ClientError`]. Their exit code follows from the gRPC status
 //! code and the reason in its details ([`Reason`]). All other errors that need a specific exit code
-//! are a [`Failure`], a [`JobError`] or a [`MachineError`].
+//! are a [`Failure`], a [`JobError`], a [`NameError`] or a [`MachineError`].
 
 use std::io::{self, ErrorKind, Write as _};
 use std::process::ExitCode;
@@ -28,6 +28,7 @@ pub use portwarden_daemon::{conflict, not_found, timed_out, usage};
 use portwarden_grpc::error_json;
 use portwarden_jobs::JobError;
 use portwarden_proto::{Precondition, Reason};
+use portwarden_user::names::NameError;
 use serde_json::Value;
 use tonic::{Code, Status};
 
@@ -166,14 +167,22 @@ pub fn report(error: &anyhow::Error, format: Format, verbose: bool) -> ExitCode 
 /// Returns the failed request behind an error, and the flags with which the command can be retried
 /// safely.
 fn failed_call(error: &anyhow::Error) -> Option<(&ClientError, Option<&str>)> {
-    match (error.downcast_ref(), error.downcast_ref()) {
-        (Some(Repeatable(error, flags)), _) => Some((error, Some(flags))),
-        (_, Some(JobError::Cluster(error))) => Some((error, None)),
+    match (error.downcast_ref(), error.downcast_ref(), error.downcast_ref()) {
+        (Some(Repeatable(error, flags)), ..) => Some((error, Some(flags))),
+        (_, Some(JobError::Cluster(error)), _) | (.., Some(NameError::Cluster(error))) => {
+            Some((error, None))
+        }
         _ => Some((error.downcast_ref::<ClientError>()?, None)),
     }
 }
 
 pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
+    match error.downcast_ref() {
+        Some(NameError::Absent(_)) => return NOT_FOUND,
+        Some(NameError::Ambiguous(_)) => return CONFLICT,
+        Some(NameError::Cluster(_)) | None => {}
+    }
+
     match (error.downcast_ref(), error.downcast_ref(), error.downcast_ref()) {
         (Some(Failure { code, .. }), ..) => *code,
         (_, Some(MachineError::Usage(_)), _) => USAGE,

@@ -8,9 +8,9 @@ use portwarden_client::{Client, ClientTls, Options, TokenFile, UNIX_SCHEME};
 use portwarden_daemon::agent::worker_of_host;
 use portwarden_daemon::client_config::ClientConfig;
 use portwarden_daemon::paths;
-use portwarden_jobs::{Connection, Location};
 use portwarden_listener::host_of;
 use portwarden_table::WorkerName;
+use portwarden_user::Connection;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -355,11 +355,6 @@ impl Globals {
             token_file: absolute(&self.token_file)?,
             client_config: absolute(&self.client_config)?,
         })
-    }
-
-    /// The settings of a job scheduler that this command starts.
-    pub fn location(&self) -> anyhow::Result<Location> {
-        Ok(Location { worker: self.own_worker()?, connection: self.connection()? })
     }
 
     /// Applies the settings of [`Globals::connection`] as if they were flags.

@@ -2,8 +2,8 @@
 
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError};
-use portwarden_jobs::names::User;
 use portwarden_proto::{Precondition, v1};
+use portwarden_user::names::User;
 
 /// Stops the place of an ended allocation or of a slot. Returns its full name if it has ended.
 pub async fn stop(

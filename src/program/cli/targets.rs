@@ -2,8 +2,8 @@
 
 use itertools::Itertools as _;
 use portwarden_client::Client;
-use portwarden_jobs::Targets;
-use portwarden_jobs::names::User;
+use portwarden_jobs::{Submitter, Targets};
+use portwarden_proto::v1;
 use portwarden_table::InstanceName;
 
 use crate::everyday::list::{SELECTION, SelectionFlags};
@@ -37,16 +37,16 @@ impl TargetFlags {
     pub async fn find(
         &self,
         client: &Client,
-        user: &User,
+        submitter: &Submitter,
         question: &str,
         format: Format,
     ) -> anyhow::Result<Targets> {
         if !self.names.is_empty() {
-            return Ok(Targets::named(client, user, &self.names).await?);
+            return Ok(Targets::named(client, submitter, &self.names).await?);
         }
 
         let targets =
-            Targets::selected(client, user, &self.selection.to_selection(self.mine)).await?;
+            Targets::selected(client, submitter, &self.selection.to_selection(self.mine)).await?;
         if !self.yes {
             ask(&targets, question, format)?;
         }
@@ -54,9 +54,14 @@ impl TargetFlags {
     }
 }
 
+/// Like [`ask`], for a command that changes only allocations.
+pub fn ask_about(held: &[v1::Allocation], question: &str, format: Format) -> anyhow::Result<()> {
+    ask(&Targets { held: held.to_vec(), ..Targets::default() }, question, format)
+}
+
 /// Shows the targets, and fails unless the user agrees to `question`. Without targets, it asks
 /// nothing.
-pub fn ask(targets: &Targets, question: &str, format: Format) -> anyhow::Result<()> {
+fn ask(targets: &Targets, question: &str, format: Format) -> anyhow::Result<()> {
     let unqueued = targets.unqueued();
     let rows = queue::rows(&targets.waiting);
     let mut parts = vec![

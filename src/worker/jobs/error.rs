@@ -1,6 +1,7 @@
 //! The reasons why an operation on jobs fails.
 
 use portwarden_client::ClientError;
+use portwarden_user::names::NameError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum JobError {
@@ -30,6 +31,16 @@ pub enum JobError {
     /// The state of a job or of a worker forbids the operation.
     #[error("{0}")]
     Conflict(String),
+}
+
+impl From<NameError> for JobError {
+    fn from(error: NameError) -> JobError {
+        match error {
+            NameError::Cluster(error) => JobError::Cluster(error),
+            NameError::Absent(text) => JobError::Absent(text),
+            NameError::Ambiguous(text) => JobError::Conflict(text),
+        }
+    }
 }
 
 pub(crate) type Result<T = (), E = JobError> = std::result::Result<T, E>;

@@ -305,7 +305,7 @@ fn rejects_release_that_frees_the_gpu_of_a_running_instance() {
             allocation,
             revision: 5,
             lingering,
-            place_ended: false,
+            ..Default::default()
         };
 
         let mut s = Script::without_start();

@@ -156,7 +156,7 @@ pub(crate) async fn statuses(
             output::note(&format!("cannot record the end of a job: {error}"));
         }
     }
-    view.has_resumed = resume(&store, submissions, &globals.location()?, account::name());
+    view.has_resumed = resume(&store, submissions, &account::location(globals)?, account::name());
 
     if submissions
         .iter()

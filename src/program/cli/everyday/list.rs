@@ -1,9 +1,9 @@
 //! `portwarden list`: lists allocations. `release`, `stop` and `update` use the same selection.
 
-use portwarden_jobs::Selection;
 use portwarden_proto::v1;
 use portwarden_proto::v1::Phase::{Bound, Lingering, Reserved};
 use portwarden_table::WorkerName;
+use portwarden_user::Selection;
 
 use crate::globals::Globals;
 use crate::layout::Kind::Wide;

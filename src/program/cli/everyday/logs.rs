@@ -40,7 +40,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let mut submission = account::find_jobs(&args.name)?;
     if args.follow && submission.is_active() {
         let store = account::store()?;
-        let here = globals.location()?;
+        let here = account::location(&globals)?;
         resume(&store, std::slice::from_ref(&submission), &here, account::name());
     }
 

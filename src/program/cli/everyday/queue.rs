@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use portwarden_client::{Client, Keeper, WaitError};
 use portwarden_daemon::service::stop_signals;
-use portwarden_jobs::is_owner;
 use portwarden_proto::v1;
 use portwarden_run::{GrantSpec, rank_name, report_places};
 use portwarden_table::WorkerName;
+use portwarden_user::is_owner;
 use tokio::time::Instant;
 
 use crate::error::{conflict, failure, not_granted};

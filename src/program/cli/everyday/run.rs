@@ -13,7 +13,6 @@ use std::time::Duration;
 use clap::error::{ContextKind, ContextValue};
 use portwarden_client::Client;
 use portwarden_daemon::logging::{LogFormat, log_to_stderr};
-use portwarden_jobs::names::{Named, look_up};
 use portwarden_jobs::{JobError, LogSettings, Plan, Spec, free_elsewhere, run_attached};
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{PRIVATE_LABEL, RANK_LABEL, v1};
@@ -21,6 +20,7 @@ use portwarden_run::{
     self as run, ContainerSource, GrantSpec, JobSpec, OnLeaseLost, Ready, RunError,
 };
 use portwarden_table::{InstanceName, limits};
+use portwarden_user::names::{Named, look_up};
 use tonic::codegen::http::uri::PathAndQuery;
 use tracing::{info, warn};
 

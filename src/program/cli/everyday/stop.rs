@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_client::Client;
-use portwarden_jobs::names::User;
-use portwarden_jobs::{Connection, JobError, StopReport, Submission, Targets};
+use portwarden_jobs::{JobError, StopReport, Submission, Submitter, Targets};
+use portwarden_user::Connection;
 use serde_json::json;
 use tonic::Code;
 
@@ -65,12 +65,15 @@ pub struct Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.admin_client().await?;
-    let user = account::user(&globals, &client).await?;
+    let submitter = account::submitter(account::user(&globals, &client).await?);
     let connect = |stored: &Connection| globals.client_of(stored).ok();
 
     let (targets, ended_places) = match &args.targets.names[..] {
-        [] => (args.targets.find(&client, &user, "Stop them?", globals.output).await?, Vec::new()),
-        names => find_named(&client, &user, names, args.for_good, connect).await?,
+        [] => (
+            args.targets.find(&client, &submitter, "Stop them?", globals.output).await?,
+            Vec::new(),
+        ),
+        names => find_named(&client, &submitter, names, args.for_good, connect).await?,
     };
     let report =
         targets.stop(&client, &args.reason, args.for_good, args.wait, output::note).await?;
@@ -81,19 +84,19 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 /// request lists these places, so the function tries to end them, and returns the names of those.
 async fn find_named(
     client: &Client,
-    user: &User,
+    submitter: &Submitter,
     names: &[String],
     for_good: bool,
     connect: impl Fn(&Connection) -> Option<Client>,
 ) -> Result<(Targets, Vec<String>), JobError> {
-    let absence = match Targets::named_to_stop(client, user, names, &connect).await {
+    let absence = match Targets::named_to_stop(client, submitter, names, &connect).await {
         Err(error) if is_absence(&error) => error,
         found => return Ok((found?, Vec::new())),
     };
 
     let (mut ended, mut others) = (Vec::new(), Vec::new());
     for name in names {
-        match places::stop(client, user, name, for_good).await? {
+        match places::stop(client, &submitter.user, name, for_good).await? {
             Some(place) => ended.push(place),
             None => others.push(name.clone()),
         }
@@ -102,7 +105,7 @@ async fn find_named(
         return Err(absence);
     }
 
-    let targets = Targets::named_to_stop(client, user, &others, &connect).await;
+    let targets = Targets::named_to_stop(client, submitter, &others, &connect).await;
     let note_ends = |_: &JobError| output::note(&places::describe_end(&ended.join(", ")));
     Ok((targets.inspect_err(note_ends)?, ended))
 }

@@ -11,18 +11,17 @@
 use clap::ArgGroup;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use portwarden_client::{Client, ClientError};
-use portwarden_jobs::Targets;
-use portwarden_jobs::names::{User, find_to_change};
 use portwarden_proto::v1::release_request::Authority;
 use portwarden_proto::{Precondition, v1};
 use portwarden_table::InstanceName;
+use portwarden_user::names::User;
 use serde::Serialize;
 
 use crate::error::fenced_by;
 use crate::everyday::list::{self, SELECTION, SelectionFlags};
 use crate::globals::Globals;
 use crate::output::{Format, json_objects};
-use crate::targets::ask;
+use crate::targets::ask_about;
 use crate::{account, output, parse, places};
 
 /// Number of release requests in flight at the same time.
@@ -145,7 +144,7 @@ async fn force(
         let force = Authority::Force(v1::Force { reason: args.reason.clone() });
         client.release_with(args.request(name, force))
     };
-    let found = find_to_change(client, user, name).await?;
+    let found = account::submitter(user.clone()).find_to_change(client, name).await?;
 
     // A kept place is in no list, so the search cannot have found the user's own one.
     let own = user.name_for_claim(name);
@@ -179,16 +178,15 @@ struct ReleasedMany {
 }
 
 async fn release_selected(client: &Client, args: &Args, format: Format) -> anyhow::Result<()> {
-    let held = args.selection.to_selection(false).changeable(client).await?;
-    let found = Targets { held, ..Targets::default() };
+    let found = args.selection.to_selection(false).changeable(client).await?;
     if args.dry_run {
-        return list::print(format, &found.held);
+        return list::print(format, &found);
     }
     if !args.yes {
-        ask(&found, "Release them?", format)?;
+        ask_about(&found, "Release them?", format)?;
     }
 
-    let calls = found.held.iter().map(|held| async move {
+    let calls = found.iter().map(|held| async move {
         let request = args.request(&held.name, Authority::Token(held.token));
         Ok::<_, ClientError>((held.name.clone(), release_as_listed(client, request).await?))
     });
@@ -196,7 +194,7 @@ async fn release_selected(client: &Client, args: &Args, format: Format) -> anyho
     let mut results = stream::iter(calls).buffered(RELEASES_AT_ONCE_MAX);
     while let Some((name, released)) = results.try_next().await.inspect_err(|_| {
         let released = done.released.len();
-        let all = found.held.len();
+        let all = found.len();
         output::note(&format!("{released} of {all} allocations were released before the error"));
     })? {
         if released.as_ref().is_some_and(|response| response.lingering) {

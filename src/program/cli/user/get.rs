@@ -7,9 +7,9 @@ use itertools::Itertools as _;
 use portwarden_client::Client;
 use portwarden_daemon::logging::{LogFormat, log_to_stderr};
 use portwarden_jobs::Submission;
-use portwarden_jobs::names::{self, InCluster};
 use portwarden_proto::v1;
 use portwarden_table::InstanceName;
+use portwarden_user::names::{self, InCluster};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -47,7 +47,7 @@ pub async fn run(Args { name }: Args, globals: Globals) -> anyhow::Result<()> {
     let Ok(submission) = account::find_jobs(&name) else {
         let found = match found? {
             found if found.is_empty() => {
-                user.check_format(&name)?;
+                account::submitter(user.clone()).check_format(&name)?;
                 names::find_of_other_user(&client, &user, &name).await?
             }
             found => found,

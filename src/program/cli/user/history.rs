@@ -7,11 +7,11 @@ use itertools::Itertools as _;
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Timestamp, civil};
 use portwarden_client::Client;
-use portwarden_jobs::names::find_in_history;
 use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1::sum_history_request::Group;
 use portwarden_proto::{RANK_LABEL, v1};
 use portwarden_table::{InstanceName, WorkerName};
+use portwarden_user::names::find_in_history;
 
 use crate::error::{conflict, usage};
 use crate::globals::Globals;

@@ -44,8 +44,8 @@ pub struct Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.admin_client().await?;
-    let user = account::user(&globals, &client).await?;
-    let targets = args.targets.find(&client, &user, "Update them?", globals.output).await?;
+    let submitter = account::submitter(account::user(&globals, &client).await?);
+    let targets = args.targets.find(&client, &submitter, "Update them?", globals.output).await?;
 
     let update = Update { priority: args.priority, time_ms: args.time.map(parse::ms) };
     let UpdateReport { updated, jobs, unchanged, unreached, mut errors } =

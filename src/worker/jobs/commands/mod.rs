@@ -5,16 +5,15 @@
 //! | `submit` | [`plan`], then [`standbys`] |
 //! | `run --anywhere`, `run --nodes` | [`plan`], then [`attached`] and [`attached_gang`] |
 //! | `jobs`, `get` | [`status`] |
-//! | `stop`, `update` | [`targets`] from [`names`] or a [`selection`], then [`stop`] or [`update`] |
+//! | `stop`, `update` | the [`targets`] of a [`submitter`], then [`stop`] or [`update`] |
 
 pub(crate) mod attached;
 pub(crate) mod attached_gang;
-pub mod names;
 pub(crate) mod plan;
 pub(crate) mod rank_output;
-pub(crate) mod selection;
 pub(crate) mod standbys;
 pub(crate) mod status;
 pub(crate) mod stop;
+pub(crate) mod submitter;
 pub(crate) mod targets;
 pub(crate) mod update;

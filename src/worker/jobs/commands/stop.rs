@@ -15,14 +15,14 @@ use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1::stop_request::Kind;
 use portwarden_proto::{Precondition, v1};
+use portwarden_user::Connection;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
-use super::names::User;
+use super::submitter::Submitter;
 use super::targets::{Targets, allocations_of};
 use crate::cluster::Cluster;
 use crate::error::{JobError, Result};
-use crate::spec::Connection;
 use crate::store::record::State;
 use crate::store::removal::may_still_run;
 use crate::store::submission::Submission;
@@ -65,15 +65,15 @@ impl Targets {
     /// `connect` returns `None` if the files that a connection names are unusable.
     pub async fn named_to_stop(
         client: &Client,
-        user: &User,
+        submitter: &Submitter,
         names: &[String],
         connect: impl Fn(&Connection) -> Option<Client>,
     ) -> Result<Targets> {
-        let (targets, outage) = match Targets::named(client, user, names).await {
+        let (targets, outage) = match Targets::named(client, submitter, names).await {
             Err(outage @ JobError::Cluster(ClientError::Unavailable { overloaded: false, .. })) => {
                 let jobs: Option<Vec<_>> = names
                     .iter()
-                    .map(|name| user.find_jobs(name).filter(Submission::is_active))
+                    .map(|name| submitter.find_jobs(name).filter(Submission::is_active))
                     .collect();
                 let Some(elsewhere) = jobs else { return Err(outage) };
                 (Targets { elsewhere, ..Targets::default() }, Some(outage))

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
+use portwarden_user::{Selection, names};
 use tonic::Code;
 
-use super::names::{self, User};
-use super::selection::Selection;
+use super::submitter::Submitter;
 use crate::cluster::Cluster;
 use crate::error::{JobError, Result};
 use crate::store::record::State;
@@ -34,14 +34,18 @@ pub struct Targets {
 
 impl Targets {
     /// Finds instances, jobs and arrays. It is an error if a name stands for nothing.
-    pub async fn named(client: &Client, user: &User, names: &[String]) -> Result<Targets> {
+    pub async fn named(
+        client: &Client,
+        submitter: &Submitter,
+        names: &[String],
+    ) -> Result<Targets> {
         let mut targets = Targets::default();
         for name in names {
-            targets.add_named(client, user, name).await?;
+            targets.add_named(client, submitter, name).await?;
         }
         targets.open_ended.clone_from(&targets.whole);
 
-        if let Some(store) = &user.store {
+        if let Some(store) = &submitter.store {
             let active = store.active_named(&(&targets.whole | &targets.names_in_cluster()))?;
             targets.add_submitted(client, active).await?;
         }
@@ -49,7 +53,11 @@ impl Targets {
     }
 
     /// Finds everything in a selection that the user can change.
-    pub async fn selected(client: &Client, user: &User, selection: &Selection) -> Result<Targets> {
+    pub async fn selected(
+        client: &Client,
+        submitter: &Submitter,
+        selection: &Selection,
+    ) -> Result<Targets> {
         let waiting = selection.waiting(client).await?;
         let held = selection.changeable(client).await?;
 
@@ -59,7 +67,7 @@ impl Targets {
             Selection { prefix: None, ..selection.clone() }.whole_arrays(&waiting, &held);
         let mut targets = Targets { waiting, held, whole, open_ended, ..Targets::default() };
 
-        if let Some(store) = &user.store {
+        if let Some(store) = &submitter.store {
             let names = targets.names_in_cluster();
             let has_caller = selection.has_caller(client).await?;
             let active = store.active(|name, claim| {
@@ -70,16 +78,16 @@ impl Targets {
         Ok(targets)
     }
 
-    async fn add_named(&mut self, client: &Client, user: &User, name: &str) -> Result {
-        let found = names::find_to_change(client, user, name).await?;
+    async fn add_named(&mut self, client: &Client, submitter: &Submitter, name: &str) -> Result {
+        let found = submitter.find_to_change(client, name).await?;
         if found.is_empty() {
-            let Some(mut jobs) = user.find_jobs(name) else {
-                user.check_format(name)?;
-                return Err(names::explain_absence(client, user, name).await);
+            let Some(mut jobs) = submitter.find_jobs(name) else {
+                submitter.check_format(name)?;
+                return Err(names::explain_absence(client, &submitter.user, name).await.into());
             };
             jobs.jobs.retain(|_, job| job.state().is_active());
             if !jobs.is_active() {
-                (user.note)(&format!("{} has ended", found.name));
+                (submitter.user.note)(&format!("{} has ended", found.name));
             } else if !jobs.spec.belongs_to(&Cluster::of(client).await?) {
                 self.elsewhere.push(jobs);
             }

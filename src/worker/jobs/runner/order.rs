@@ -22,6 +22,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use itertools::Itertools as _;
 use portwarden_proto::v1;
+use portwarden_user::Connection;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use serde::{Deserialize, Serialize};
 use tempfile::TempPath;
@@ -31,9 +32,9 @@ use tokio::time::timeout;
 
 use super::logout::{LOGOUT_KILLS, account_name, kills_sessions, lingers};
 use crate::files;
+use crate::spec::Spec;
 use crate::spec::context::{SUBMISSION_VARIABLE, detach, portable_variables};
 use crate::spec::failover::{DirectoryId, Location};
-use crate::spec::{Connection, Spec};
 use crate::store::host::is_on_machine;
 use crate::store::submission::Submission;
 

@@ -12,15 +12,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use itertools::Itertools as _;
+use portwarden_user::Connection;
 use tracing::warn;
 
 use crate::error::Result;
 use crate::files;
 use crate::runner::logout::lingers;
 use crate::runner::order::executable;
+use crate::spec::Spec;
 use crate::spec::context::{confinement, lift_soft_limits, portable_variables, spawn_detached};
 use crate::spec::failover::Location;
-use crate::spec::{Connection, Spec};
 use crate::store::Store;
 use crate::store::submission::Submission;
 

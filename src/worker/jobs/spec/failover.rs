@@ -11,10 +11,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+use portwarden_user::Connection;
 use serde::{Deserialize, Serialize};
 
 use crate::files;
-use crate::spec::Connection;
 
 /// The directory id of gpu2 is the file `directory-gpu2` of a submission.
 const FILE_PREFIX: &str = "directory-";

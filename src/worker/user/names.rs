@@ -13,13 +13,22 @@ use portwarden_run::rank_of;
 use portwarden_table::{InstanceName, Owner};
 use tonic::Code;
 
-use crate::cluster::Cluster;
-use crate::error::{JobError, Result};
-use crate::store::Store;
-use crate::store::submission::Submission;
-
 /// The number of records in which `history` looks for the users of a bare name.
 const SEARCHED_RECORDS: usize = 100_000;
+
+#[derive(Debug, thiserror::Error)]
+pub enum NameError {
+    #[error(transparent)]
+    Cluster(#[from] ClientError),
+    /// The name stands for nothing.
+    #[error("{0}")]
+    Absent(String),
+    /// Several users have the bare name.
+    #[error("{0}")]
+    Ambiguous(String),
+}
+
+type Result<T, E = NameError> = std::result::Result<T, E>;
 
 /// Adds the prefix of a caller to a name without one.
 pub fn qualify_for(caller: &str, name: &str) -> String {
@@ -31,16 +40,13 @@ pub fn qualify_for(caller: &str, name: &str) -> String {
 }
 
 /// The user who runs this command.
+#[derive(Clone)]
 pub struct User {
     /// Its name as a caller, such as `unix:alice`.
     pub caller: String,
     /// Whether the cluster has this name for the caller. With a token, a certificate or no
     /// identity, only submitted jobs get the prefix.
     pub is_unix_user: bool,
-    /// The name of the local account as a caller. Submitted jobs have its prefix.
-    pub account: String,
-    /// An account without a readable home directory has no jobs.
-    pub store: Option<Store>,
     /// Shows a remark while the command runs.
     pub note: fn(&str),
 }
@@ -56,20 +62,6 @@ impl User {
             self.caller = name;
         }
         self
-    }
-
-    /// Returns the user's latest job or array with this name, of any cluster.
-    pub(crate) fn find_jobs(&self, name: &str) -> Option<Submission> {
-        self.store.as_ref()?.find(&qualify_for(&self.account, name)).ok()
-    }
-
-    /// Fails if the user's only job with this name has a format that is no longer supported.
-    pub fn check_format(&self, name: &str) -> Result {
-        let Some(store) = &self.store else { return Ok(()) };
-        match store.find(&qualify_for(&self.account, name)) {
-            Err(old @ JobError::OldFormat(_)) => Err(old),
-            _ => Ok(()),
-        }
     }
 
     /// Adds the user's prefix to a name without one. An account such as `_apt` cannot begin a name,
@@ -225,66 +217,9 @@ pub async fn find_in_history(
     }
 }
 
-/// Finds the object of a command that changes something. The result is empty if the cluster has
-/// nothing with this name. It is an error if the user may have meant something of another owner.
-pub async fn find_to_change(client: &Client, user: &User, name: &str) -> Result<InCluster> {
-    let own = InCluster::find(client, &user.own(name)).await?;
-    if own.name == name || !own.is_empty() {
-        return Ok(own);
-    }
-
-    let jobs = user.find_jobs(name);
-    let is_here = match &jobs {
-        Some(jobs) => jobs.spec.belongs_to(&Cluster::of(client).await?),
-        None => false,
-    };
-    if is_here && jobs.as_ref().is_some_and(Submission::is_active) {
-        return Ok(own);
-    }
-
-    let literal = InCluster::find(client, name).await?;
-    let holders = literal.held.iter().map(|held| &held.granted_by);
-    let mut owners = holders.chain(literal.waiting.iter().map(|request| &request.owner));
-    if user.is_unix_user
-        && let Some(owner) = owners.find(|owner| **owner != user.caller)
-        && (is_here || is_in_history(client, &own.name).await)
-    {
-        return Err(JobError::Absent(format!(
-            "{} has ended; to change {name} of {owner}, select it with --prefix {name}",
-            own.name
-        )));
-    }
-    if !literal.is_empty() {
-        return Ok(literal);
-    }
-
-    // A script may stop its job in any case, and must not fail because others use the same name.
-    let others = InCluster::of_all_users(client, name)
-        .await?
-        .into_iter()
-        .map(|other| other.name)
-        .join(" or ");
-    if !others.is_empty() {
-        let advice = format!("for that of another user, type the full name: {others}");
-        if jobs.is_none() {
-            return Err(JobError::Absent(format!("{} does not exist; {advice}", own.name)));
-        }
-        (user.note)(&advice);
-    }
-
-    Ok(if jobs.is_some() { own } else { literal })
-}
-
-/// Whether the history certainly has this name. An operator must be able to act while the history
-/// is off or unavailable.
-async fn is_in_history(client: &Client, name: &str) -> bool {
-    let filter = v1::HistoryFilter { name: name.into(), ..Default::default() };
-    client.history(filter, 1).await.is_ok_and(|found| !found.items.is_empty())
-}
-
 /// The error for a name that stands for nothing. It has the reason if the cluster has recently
 /// reclaimed the allocation.
-pub(crate) async fn explain_absence(client: &Client, user: &User, name: &str) -> JobError {
+pub async fn explain_absence(client: &Client, user: &User, name: &str) -> NameError {
     if let Some((account, job)) = name.split_once('/')
         && user.is_unix_user
         && user.own(job) != name
@@ -299,15 +234,15 @@ pub(crate) async fn explain_absence(client: &Client, user: &User, name: &str) ->
         _ => match client.get(name, None).await {
             Err(error) => error.into(),
             Ok(_) => {
-                JobError::Absent(format!("there was no allocation {name} a moment ago; try again"))
+                NameError::Absent(format!("there was no allocation {name} a moment ago; try again"))
             }
         },
     }
 }
 
 /// The error for a bare name that several users have.
-fn ambiguous<'a>(name: &str, mut full_names: impl Iterator<Item = &'a String>) -> JobError {
-    JobError::Conflict(format!(
+fn ambiguous<'a>(name: &str, mut full_names: impl Iterator<Item = &'a String>) -> NameError {
+    NameError::Ambiguous(format!(
         "several users have a {name}; type the full name: {}",
         full_names.join(" or ")
     ))

@@ -74,7 +74,7 @@ impl Selection {
     }
 
     /// Whether the filter for the owner accepts the caller's own requests.
-    pub(crate) async fn has_caller(&self, client: &Client) -> Result<bool> {
+    pub async fn has_caller(&self, client: &Client) -> Result<bool> {
         if self.owner.is_none() {
             return Ok(true);
         }
