@@ -187,6 +187,46 @@ paths:
                   $ref: '#/components/schemas/TargetGroup'
         default:
           $ref: '#/components/responses/Failure'
+  /portwarden.v1.Allocator/Reconcile:
+    post:
+      description: |-
+        Takes the next safe steps towards `count` ready servers of one version, and returns the grants that the caller must
+        start with `portwarden run NAME --grant TOKEN`. Any number of replicas of a scheduler call it every few seconds. They
+        need no lease, election or state.
+
+        A service is its name and the caller's identity, so all replicas need the same identity. The cluster stores no desired
+        state, and takes no step while nobody calls. Each step is an Allocate or a Stop of the caller, within its scope and quota.
+
+        - A missing server is requested, and waits in the queue if necessary.
+        - A server is replaced if it is outdated, on a draining worker, or unhealthy for long. Its replacement starts first if
+          there is room. Otherwise the server stops only if the replacement would get its place.
+        - If replicas disagree, the highest count applies, and none of their versions is outdated.
+
+        The order of the steps and their delays can change between versions. Idempotent: after any error, call again.
+        UNIMPLEMENTED while this node or the leader is older than 0.9.0.
+
+        Role: `scheduler`.
+      operationId: Allocator_Reconcile
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ReconcileRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ReconcileResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
   /portwarden.v1.Allocator/Allocate:
     post:
       description: |-
@@ -4483,6 +4523,52 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+    Obstacle:
+      type: object
+      description: A fact that keeps a service from being complete.
+      required:
+      - kind
+      - name
+      - worker
+      - message
+      properties:
+        kind:
+          $ref: '#/components/schemas/Obstacle.Kind'
+        name:
+          type: string
+          description: 'The allocation or waiting request that the fact concerns, and its worker. Empty: none.'
+        worker:
+          type: string
+        exitCode:
+          format: int32
+          type: integer
+          description: Only with START_FAILED, if the server has exited.
+        message:
+          type: string
+          description: The fact as a sentence for people.
+    Obstacle.Kind:
+      enum:
+      - KIND_UNSPECIFIED
+      - DISAGREEMENT
+      - START_FAILED
+      - QUEUED
+      - REFUSED
+      - NO_ROOM
+      - NOT_SERVING
+      - SETTLING
+      - FOREIGN_SERVER
+      type: string
+      description: |-
+        Clients must accept kinds of later versions.
+
+        - `DISAGREEMENT`: A recent call had another count, version or claim.
+        - `START_FAILED`: A server of the caller's version has ended or become unhealthy before `min_ready_ms`, or no `run` has collected it.
+        - `QUEUED`: A claim waits in the queue.
+        - `REFUSED`: The claim can neither be granted nor wait, for example because no GPU is large enough.
+        - `NO_ROOM`: A server should be replaced, but keeps running, because its replacement would get no place.
+        - `NOT_SERVING`: A server is UNHEALTHY, UNKNOWN or UNREACHABLE.
+        - `SETTLING`: The next step waits until the servers or the calls have been stable for long enough.
+        - `FOREIGN_SERVER`: An allocation has the name and the labels of a server, but belongs to another identity. It does not count. After a restore, this can be a server whose `run` has other credentials than its scheduler.
     OwnerQuota:
       type: object
       description: The quota of an owner, and how much of it is in use. Preemptible allocations do not count.
@@ -4850,6 +4936,46 @@ components:
           pattern: ^[0-9]+$
           type: string
           description: 'Field 22 of /proc/PID/stat: its start time, in clock ticks since the boot.'
+    Progress:
+      type: object
+      description: Compares a service with the request of one caller.
+      required:
+      - count
+      - ready
+      - upToDate
+      - complete
+      - obstacles
+      - summary
+      properties:
+        count:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'The number of servers that the cluster aims for: the highest count of the recent calls.'
+        ready:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The number of ACTIVE servers.
+        upToDate:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The number of ACTIVE servers that have the caller's version and claim.
+        complete:
+          type: boolean
+          description: The service has exactly the servers that the caller has requested. All are ACTIVE, and none has to move.
+        obstacles:
+          items:
+            $ref: '#/components/schemas/Obstacle'
+          type: array
+          description: The facts that delay the service, with at most one example of each kind.
+        summary:
+          type: string
+          description: All of this as a sentence for people, such as "3 of 4 ready; the last failed start, on gpu2, exited with 1".
     QuarantineRequest:
       type: object
       description: Either `ports` or `gpus` must be set, not both.
@@ -5070,6 +5196,74 @@ components:
           description: |-
             With `stale`: wait until the copy has reached this revision. UNAVAILABLE if it does not before the deadline. Must
             be 0 without `stale`.
+    ReconcileRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        service:
+          type: string
+          description: |-
+            The name of the service: 1 to 128 characters, as in Claim.name. The names of its servers begin with it and a `-`. Their
+            labels `portwarden/service` and, unless the claim sets it, `app` have this value.
+        count:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The number of servers, 1 to 1000. It must be 0 with `stop_all`, and only then.
+        version:
+          type: string
+          description: |-
+            Identifies the command of the servers: 1 to 128 characters, as in Claim.name. Versions have no order. A server is
+            outdated once no replica sends its version and its claim. Its label `portwarden/version` has this value.
+        claim:
+          allOf:
+          - $ref: '#/components/schemas/Claim'
+          description: |-
+            The resources of one server, with at most 28 labels. It must not set `name`, `uid`, `slot`, `lease`, `bound`, `adopt`,
+            `ready`, `confirm_within_ms`, `known_revision` or `distinct_worker`, and `holder` is always a handover.
+
+            The servers are spread over the workers, whatever `select.policy` is. `gpus.policy` defaults to BINPACK.
+        priority:
+          format: int32
+          type: integer
+          description: As in AllocateRequest. A change affects only later starts.
+        minReadyMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The time for which a new server must stay healthy before the next one is replaced, 1 s to 24 h. A server that is
+            unhealthy for this long is replaced too. 0: 60 s.
+        stopAll:
+          type: boolean
+          description: Stops all servers. The request then needs only `service`. Repeat it until the progress is `complete`.
+    ReconcileResponse:
+      type: object
+      required:
+      - toStart
+      - servers
+      - revision
+      properties:
+        toStart:
+          items:
+            $ref: '#/components/schemas/Allocation'
+          type: array
+          description: |-
+            The grants that this caller must start now, each on its `worker`. They have the caller's version and claim. If no `run`
+            collects a grant within a few seconds, a later response has it again. Only one `run` can collect it.
+        servers:
+          items:
+            $ref: '#/components/schemas/Allocation'
+          type: array
+          description: The allocations of the service in order of name, in any state. The list is cut at 2 MiB.
+        progress:
+          $ref: '#/components/schemas/Progress'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The revision that this response shows. It includes the steps of the call.
     RegisterRequest:
       type: object
       additionalProperties: false

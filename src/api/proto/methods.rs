@@ -98,6 +98,8 @@ macro_rules! methods {
 }
 
 methods! {
+    RECONCILE: Idempotent, Normal, Scheduler, "Allocator/Reconcile",
+        ReconcileRequest => ReconcileResponse;
     ALLOCATE: Idempotent, Normal, Scheduler, "Allocator/Allocate",
         AllocateRequest => AllocateResponse;
     ENSURE: Idempotent, Normal, Scheduler, "Allocator/Ensure", AllocateRequest => EnsureResponse;

@@ -23,7 +23,7 @@ use portwarden_server::request_trace::{self, Stage};
 use portwarden_server::{CallError, Deadline, ForwardError, NodeId};
 use prost::bytes::Bytes;
 use tokio::time::{Instant, sleep};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::api::{Api, Context};
 use super::authentication::certificate_refused;
@@ -248,6 +248,10 @@ impl Attempt {
             }
             Ok(Err(status)) if !method.writes() && has_reason(&status, Reason::OutcomeUnknown) => {
                 retry(status.message().to_string())
+            }
+            Ok(Err(status)) if status.code() == Code::Unimplemented => {
+                let why = format!("node {peer} is too old for {}; upgrade all nodes", method.path);
+                Attempt::Done(Err(Status::unimplemented(why)))
             }
             Ok(answer) => Attempt::Done(answer),
             Err(ForwardError::NotSent(why)) => retry(format!("cannot reach node {peer}: {why}")),

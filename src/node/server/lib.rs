@@ -64,6 +64,7 @@ pub use self::health::digests::DISAGREES_EXIT;
 pub use self::health::processor_time::ProcessorTime;
 pub use self::membership::formation;
 pub use self::node::Node;
+pub use self::replica::failures::{Failure, FailureCause, Stage};
 pub use self::requests::certificates::why_refused;
 pub use self::requests::forward::LocalCalls;
 pub use self::requests::proposer::Written;

@@ -92,6 +92,10 @@ bugs! {
                                                 capacity";
     SlowVoteLost = "slow-vote-lost": "a candidate waits only 300 ms for a vote";
     ElectionInterrupted = "election-interrupted": "the next election does not wait for slow disks";
+    ServiceIgnoresIdentity = "service-ignores-identity":
+        "a service counts the servers of another caller as its own";
+    StartingServerCounts = "starting-server-counts":
+        "a rollout counts a server that still starts as working";
 }
 
 /// Whether this bug is enabled in this process. Panics if [`CHOSEN`] has an unknown name.

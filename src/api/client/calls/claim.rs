@@ -36,6 +36,11 @@ impl Claim {
         Claim(v1::Claim { slot: slot.into(), ..Default::default() })
     }
 
+    /// A claim for each server of a [service](crate::Client::reconcile). The cluster names them.
+    pub fn for_service() -> Self {
+        Claim(v1::Claim::default())
+    }
+
     /// Places the instance on this worker.
     pub fn worker(mut self, name: impl Into<String>) -> Self {
         self.0.placement = Some(Placement::Worker(name.into()));

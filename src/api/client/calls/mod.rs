@@ -13,6 +13,7 @@ pub(crate) mod queue;
 pub(crate) mod readiness;
 pub(crate) mod release;
 pub(crate) mod replicas;
+pub(crate) mod services;
 pub(crate) mod stop;
 pub(crate) mod tokens;
 pub(crate) mod withdrawal;

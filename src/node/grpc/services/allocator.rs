@@ -2,7 +2,7 @@
 //!
 //! Most methods only convert between messages and commands. `Explain` and dry runs apply an
 //! allocation to a copy of the table, which costs little because the copy shares its data. The
-//! other methods of this service are in [`super::ensure`], [`super::watch`] and [`super::batch`].
+//! other methods of this service have their own files, such as [`super::reconcile`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,18 +58,20 @@ impl Claims {
         self.command(Millis(limits::SPAN_MAX_MS)).properties().feature_level
     }
 
-    /// Keeps the names of a user's jobs for that user. A node has no list of the accounts, so every
-    /// prefix counts as one.
     pub(crate) fn denial(&self, caller: &Principal) -> Option<&'static str> {
-        let is_foreign = |name: &InstanceName| {
-            name.as_str().contains('/') && !Owner::of(Some(&caller.name)).is_prefix_of(name)
-        };
-        (caller.is_limited_to_own() && self.claims.iter().any(|claim| is_foreign(&claim.name)))
-            .then_some(
-                "a name of the form USER/NAME belongs to that user; use your own user name, or no \
-                 slash",
-            )
+        self.claims.iter().find_map(|claim| denial_of_name(&claim.name, caller))
     }
+}
+
+/// Keeps the names of a user's jobs for that user. A node has no list of the accounts, so every
+/// prefix counts as one.
+pub(super) fn denial_of_name(name: &InstanceName, caller: &Principal) -> Option<&'static str> {
+    let is_foreign = caller.is_limited_to_own()
+        && name.as_str().contains('/')
+        && !Owner::of(Some(&caller.name)).is_prefix_of(name);
+    is_foreign.then_some(
+        "a name of the form USER/NAME belongs to that user; use your own user name, or no slash",
+    )
 }
 
 impl Method for Allocate {

@@ -93,7 +93,7 @@ pub fn oldest_known_revision(claims: &[v1::Claim]) -> Revision {
     Revision(known.min().unwrap_or(0))
 }
 
-fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
+pub(super) fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
     Ok(Claim {
         name: InstanceName::parse(&claim.name)?,
         uid: Uid::parse(&claim.uid)?,

@@ -1,9 +1,9 @@
 //! The methods of all services, and the list of their handlers.
 //!
 //! Each service has a file with its name. Some of its methods have their own files: [`batch`],
-//! [`ensure`] and [`watch`] belong to `Allocator`, [`quotas`] to `Queue`, [`usage`] to `Workers`,
-//! and [`certificates`] to `Cluster`. The methods share the traits in [`mod@method`], the
-//! [`state`], and the conversions in [`convert`].
+//! [`ensure`], [`reconcile`] and [`watch`] belong to `Allocator`, [`quotas`] to `Queue`, [`usage`]
+//! to `Workers`, and [`certificates`] to `Cluster`. The methods share the traits in [`mod@method`],
+//! the [`state`], and the conversions in [`convert`].
 //!
 //! A new unary method needs a row in [`methods`], a type in the file of its service, and a line in
 //! [`HANDLERS`]. The two streams `Watch` and `Snapshot` have no handler, because peers do not
@@ -28,6 +28,10 @@ pub mod pagination;
 pub mod queue;
 pub mod queue_order;
 pub mod quotas;
+mod reconcile;
+#[cfg(test)]
+mod reconcile_tests;
+mod service_turns;
 mod state;
 mod tokens;
 mod usage;
@@ -66,6 +70,7 @@ pub(crate) const SERVICES: [&str; 7] = [
 
 /// The handlers of all unary methods for clients.
 const HANDLERS: &[Handler<Services>] = &[
+    method::<reconcile::Reconcile>(),
     method::<allocator::Allocate>(),
     method::<ensure::Ensure>(),
     method::<batch::Batch>(),

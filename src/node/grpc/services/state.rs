@@ -7,6 +7,7 @@ use portwarden_server::Node;
 use super::adoptions::Inquiries;
 use super::pagination::Views;
 use super::queue_order::OrderCache;
+use super::service_turns::ServiceTurns;
 use crate::api::Api;
 
 /// The services of one node. Clones share their state.
@@ -19,13 +20,14 @@ pub(crate) struct Services {
     pub views: Views,
     pub inquiries: Arc<Inquiries>,
     pub queue_order: Arc<OrderCache>,
+    pub service_turns: Arc<ServiceTurns>,
 }
 
 impl Services {
     pub fn new(node: Node) -> Self {
         let views = Views::default();
-        let (inquiries, queue_order) = Default::default();
-        Services { api: Api::new(node), views, inquiries, queue_order }
+        let (inquiries, queue_order, service_turns) = Default::default();
+        Services { api: Api::new(node), views, inquiries, queue_order, service_turns }
     }
 
     pub fn node(&self) -> &Node {

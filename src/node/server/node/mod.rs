@@ -25,8 +25,8 @@ use portwarden_proto::v1;
 use portwarden_raft::{Dial, Metrics, NodeId, Table};
 use portwarden_storage::{DataDir, LogStore, StoreError};
 use portwarden_table::{
-    Command, LeaseId, Millis, Predecessor, Request, Revision, Specs, State, TokenHash, Worker,
-    WorkerName,
+    Command, Leader, LeaseId, Millis, Predecessor, Request, Revision, Specs, State, TokenHash,
+    Worker, WorkerName,
 };
 use prost::bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -44,6 +44,7 @@ use crate::health::processor_time::ProcessorTime;
 use crate::history::History;
 use crate::leader::sweeper::{ReportAck, ReportError, Sample};
 use crate::membership::{MemberChange, NotChanged, NotReady, bootstrap, readiness, transfer};
+use crate::replica::failures::Failure;
 use crate::requests::access_tokens::token_caller;
 use crate::requests::backups::Pieces;
 use crate::requests::forward::{LocalCalls, forward};
@@ -210,6 +211,11 @@ impl Node {
 
     // Routing.
 
+    /// Returns the term in which this node leads, or `None` if it does not lead.
+    pub fn leads(&self) -> Option<Leader> {
+        self.parts.replica.leads()
+    }
+
     /// Waits for a leader, and returns it. Returns `None` if this node leads.
     pub fn route(
         &self,
@@ -353,6 +359,11 @@ impl Node {
     /// The hub through which watchers receive the changes that this node applies.
     pub fn hub(&self) -> &Hub {
         &self.parts.observers.hub
+    }
+
+    /// Returns the recent handovers of a caller that have ended without a request, oldest first.
+    pub fn failures_of(&self, caller: Option<&str>) -> Vec<Arc<Failure>> {
+        self.parts.observers.failures.of_caller(caller)
     }
 
     pub fn history(&self) -> &Arc<History> {

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use portwarden_raft::ApplyObserver;
 use portwarden_table::{
-    Applied, Claim, Command, Event, Holder, Millis, Origin, ReleaseReason, Revision, WorkerName,
+    Applied, Claim, Command, Event, Holder, Millis, Origin, ReleaseReason, WorkerName,
 };
 use portwarden_util::guard;
 
@@ -21,11 +21,10 @@ const CALLERS_MAX: usize = 64;
 
 /// A handover that has ended without a request to end.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub struct Failure {
     pub claim: Arc<Claim>,
     pub worker: WorkerName,
-    /// The revision of the end, and the leader's wall clock at that time.
-    pub revision: Revision,
+    /// The leader's wall clock at the end.
     pub at: Millis,
     pub stage: Stage,
     pub cause: FailureCause,
@@ -33,7 +32,7 @@ pub(crate) struct Failure {
 
 /// The last stage that a handover has reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stage {
+pub enum Stage {
     /// No `run` has collected the grant.
     Uncollected,
     Starting,
@@ -42,7 +41,7 @@ pub(crate) enum Stage {
 
 /// The text of a cause continues a sentence about the server.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum FailureCause {
+pub enum FailureCause {
     #[error("exited with {0}")]
     Exited(i32),
     /// `run` has stopped the program at its `--start-timeout`. The text names the failing check.
@@ -54,7 +53,7 @@ pub(crate) enum FailureCause {
 
 impl Failure {
     /// Returns the failure that an event of this command shows, if any.
-    pub fn of(command: &Command, event: &Event, revision: Revision, at: Millis) -> Option<Failure> {
+    pub fn of(command: &Command, event: &Event, at: Millis) -> Option<Failure> {
         let Event::Released { allocation: held, why } = event else { return None };
         if held.claim.holder != Holder::Handover || held.stop.is_some() || held.draining.is_some() {
             return None;
@@ -82,7 +81,7 @@ impl Failure {
             }
         };
         let (claim, worker) = (held.claim.clone(), held.worker.clone());
-        Some(Failure { claim, worker, revision, at, stage, cause })
+        Some(Failure { claim, worker, at, stage, cause })
     }
 
     pub fn is_failed_start(&self) -> bool {
@@ -128,9 +127,9 @@ impl Failures {
 }
 
 impl ApplyObserver for Failures {
-    fn applied(&self, origin: &Origin, command: &Command, applied: &Applied, events: &[Event]) {
+    fn applied(&self, origin: &Origin, command: &Command, _: &Applied, events: &[Event]) {
         for event in events {
-            if let Some(failure) = Failure::of(command, event, applied.revision, origin.at)
+            if let Some(failure) = Failure::of(command, event, origin.at)
                 && let Some(held) = event.allocation()
             {
                 self.record(held.grant.by.clone(), failure);
@@ -142,7 +141,7 @@ impl ApplyObserver for Failures {
 #[cfg(test)]
 mod tests {
     use portwarden_table::make::{self, Ask as _, ORIGIN};
-    use portwarden_table::{LeaseId, ReclaimReason, State, Token, apply};
+    use portwarden_table::{LeaseId, ReclaimReason, Revision, State, Token, apply};
 
     use super::*;
 

@@ -59,7 +59,7 @@ fn describe(group: &[&Failure]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_table::{Revision, make};
+    use portwarden_table::make;
 
     use super::*;
     use crate::replica::failures::{FailureCause, Stage};
@@ -69,7 +69,6 @@ mod tests {
         Arc::new(Failure {
             claim: Arc::new(Claim { labels, ..make::claim(name, worker) }),
             worker: make::worker(worker),
-            revision: Revision(minute),
             at: Millis(minute * 60_000),
             stage,
             cause: FailureCause::Exited(1),

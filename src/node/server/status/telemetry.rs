@@ -341,7 +341,7 @@ impl Tally {
 
         for event in events.iter() {
             self.event(at, event);
-            let failure = Failure::of(command, event, applied.revision, at);
+            let failure = Failure::of(command, event, at);
             if failure.is_some_and(|failure| failure.is_failed_start()) {
                 self.count(Counted::FailedStart);
             }

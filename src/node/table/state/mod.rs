@@ -537,6 +537,14 @@ impl State {
         self.queue.names.get(name).map(|arrived| self.queue.get(*arrived))
     }
 
+    /// The waiting requests of the claims whose names start with `prefix`, ordered by these names.
+    pub fn requests_named(&self, prefix: &str) -> impl Iterator<Item = &Arc<Request>> {
+        use std::ops::Bound::{Included, Unbounded};
+        let names = self.queue.names.range::<_, str>((Included(prefix), Unbounded));
+        let names = names.take_while(move |(name, _)| name.as_str().starts_with(prefix));
+        names.map(|(_, arrived)| self.queue.get(*arrived))
+    }
+
     /// The waiting requests, oldest first.
     pub fn requests(&self) -> impl Iterator<Item = &Arc<Request>> {
         self.queue.requests.values().map(|(request, _)| request)

@@ -28,6 +28,23 @@ impl State {
         self.vacancies.values()
     }
 
+    /// The allocations of an owner whose places are kept, or will be kept after their end. Their
+    /// slots start with `prefix`.
+    pub fn kept_places<'a>(
+        &'a self,
+        owner: &'a Owner,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<Allocation>> {
+        use std::ops::Bound::{Included, Unbounded};
+        let names = self.indexes.vacancies_named.range::<_, str>((Included(prefix), Unbounded));
+        let slots = names.take_while(move |(name, _)| name.starts_with(prefix));
+        let ended = slots.flat_map(|(_, slots)| slots).map(|slot| &self.vacancies[slot].ended);
+
+        let outgoing = self.allocations_named(prefix, None);
+        let outgoing = outgoing.filter(|held| held.is_leaving() && self.keeps_place(held));
+        ended.chain(outgoing).filter(move |held| held.owner == *owner)
+    }
+
     pub(crate) fn vacancies_on<'a>(
         &'a self,
         worker: &WorkerName,

@@ -223,7 +223,7 @@ impl Allocation {
     }
 
     /// Whether the machine may be dead, so that the slot admits a replacement.
-    pub(crate) fn is_out_of_contact(&self) -> bool {
+    pub fn is_out_of_contact(&self) -> bool {
         self.observed.worker_lost && !self.is_supervised()
     }
 

@@ -316,7 +316,10 @@ pub(crate) fn shape(claims: &[Arc<Claim>], options: RequestOptions) -> Shape {
     Shape(u128::from_be_bytes(std::array::from_fn(|i| hash[i])))
 }
 
-pub(crate) fn check_priority(field: &str, priority: i32) -> Result<(), Invalid> {
+/// # Errors
+///
+/// Fails if the priority is beyond [`PRIORITY_MAX`] in either direction.
+pub fn check_priority(field: &str, priority: i32) -> Result<(), Invalid> {
     if (-PRIORITY_MAX..=PRIORITY_MAX).contains(&priority) {
         return Ok(());
     }

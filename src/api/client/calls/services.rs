@@ -1,0 +1,68 @@
+//! Keeps the servers of a service running, with `Allocator.Reconcile`.
+
+use portwarden_proto::{methods, v1};
+
+use crate::{Claim, Client, Result};
+
+impl Client {
+    /// Takes the next safe steps towards `count` ready servers of this version, and returns the
+    /// grants that the caller must start with `portwarden run NAME --grant TOKEN`.
+    ///
+    /// Each replica of a scheduler calls this every few seconds, with the same identity. The call
+    /// heals, scales, rolls out and follows a drain. After any error, call it again.
+    ///
+    /// ```no_run
+    /// # async fn example(client: portwarden_client::Client) -> portwarden_client::Result<()> {
+    /// use portwarden_client::{Claim, Gpus};
+    ///
+    /// let claim = Claim::for_service().port("http").gpus(Gpus::count(1));
+    /// let service = client.reconcile("llm", 4, "v2", claim).await?;
+    /// for grant in &service.to_start {
+    ///     println!("{}: portwarden run {} --grant {} …", grant.worker, grant.name, grant.token);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - `INVALID_ARGUMENT` if the count is 0, the version is empty, or a service cannot use the
+    ///   claim. [`Client::stop_service`] stops all servers.
+    /// - A [common error](Client#common-errors), also while the leader is older than 0.9.0.
+    pub async fn reconcile(
+        &self,
+        service: &str,
+        count: u32,
+        version: &str,
+        claim: Claim,
+    ) -> Result<v1::ReconcileResponse> {
+        let (service, version, claim) = (service.into(), version.into(), Some(claim.into()));
+        let request = v1::ReconcileRequest { service, count, version, claim, ..Default::default() };
+        self.reconcile_with(request).await
+    }
+
+    /// Stops all servers of a service, once no replica wants any. Call it in place of
+    /// [`Client::reconcile`], until the progress is complete.
+    ///
+    /// # Errors
+    ///
+    /// A [common error](Client#common-errors).
+    pub async fn stop_service(&self, service: &str) -> Result<v1::ReconcileResponse> {
+        let service = service.into();
+        let request = v1::ReconcileRequest { service, stop_all: true, ..Default::default() };
+        self.reconcile_with(request).await
+    }
+
+    /// Like [`Client::reconcile`], with all settings: a priority, and the time for which a new
+    /// server must stay healthy.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::reconcile`].
+    pub async fn reconcile_with(
+        &self,
+        request: v1::ReconcileRequest,
+    ) -> Result<v1::ReconcileResponse> {
+        self.call(methods::RECONCILE, request).await
+    }
+}

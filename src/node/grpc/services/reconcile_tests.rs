@@ -1,0 +1,137 @@
+//! Tests the checks of `Reconcile`, and that its steps are those of the caller. The planner has the
+//! tests of the rules.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use portwarden_identity::{Principal, Role, Scope};
+use portwarden_proto::{methods, v1};
+use portwarden_server::LocalCalls as _;
+use portwarden_table::{Quota, make};
+use prost::Message as _;
+use tokio::time::Instant;
+use tonic_types::StatusExt as _;
+
+use super::method::Method as _;
+use super::reconcile::Reconcile;
+use crate::testing::{TestNode, count};
+
+fn request(service: &str, servers: u32) -> v1::ReconcileRequest {
+    v1::ReconcileRequest {
+        service: service.into(),
+        count: servers,
+        version: "v1".into(),
+        claim: Some(v1::Claim { ports: vec![count(1)], ..Default::default() }),
+        ..Default::default()
+    }
+}
+
+fn scheduler(name: &str, names: &str) -> Arc<Principal> {
+    let scope = Scope { names: names.into(), ..Scope::default() };
+    Arc::new(Principal::new(name, Role::Scheduler, scope).unwrap())
+}
+
+async fn call(
+    node: &TestNode,
+    caller: &str,
+    request: v1::ReconcileRequest,
+) -> v1::ReconcileResponse {
+    let (path, request) = (methods::RECONCILE.info.path, request.encode_to_vec().into());
+    let (caller, deadline) = (scheduler(caller, ""), Instant::now() + Duration::from_secs(60));
+    let response = node.services.call(path, request, "", Some(caller), None, deadline).await;
+    v1::ReconcileResponse::decode(response.unwrap()).unwrap()
+}
+
+#[test]
+fn missing_or_unusable_field_is_named() {
+    type Change<T> = fn(&mut T);
+    let refused_field = |request| {
+        let details = Reconcile::parse(&request).unwrap_err().get_details_bad_request();
+        details.unwrap().field_violations.remove(0).field
+    };
+
+    let in_request: [(&str, Change<v1::ReconcileRequest>); 6] = [
+        ("service", |request| request.service.clear()),
+        ("count", |request| request.count = 0),
+        ("count", |request| request.stop_all = true),
+        ("version", |request| request.version.clear()),
+        ("claim", |request| request.claim = None),
+        ("min_ready_ms", |request| request.min_ready_ms = 1),
+    ];
+    for (field, change) in in_request {
+        assert_eq!(refused_field(make::with(request("llm", 1), change)), field);
+    }
+
+    let in_claim: [(&str, Change<v1::Claim>); 13] = [
+        ("name", |claim| claim.name = "a".into()),
+        ("uid", |claim| claim.uid = "a".into()),
+        ("slot", |claim| claim.slot = "a".into()),
+        ("known_revision", |claim| claim.known_revision = 1),
+        ("lease", |claim| claim.lease = 1),
+        ("bound", |claim| claim.bound = true),
+        ("adopt", |claim| claim.adopt = Some(Default::default())),
+        ("ready", |claim| claim.ready = Some(true)),
+        ("holder", |claim| claim.holder = Some(Default::default())),
+        ("confirm_within_ms", |claim| claim.confirm_within_ms = 5_000),
+        ("distinct_worker", |claim| claim.distinct_worker = true),
+        ("ports", |claim| claim.ports.clear()),
+        ("ports[0].count", |claim| claim.ports = vec![count(0)]),
+    ];
+    for (field, change) in in_claim {
+        let request = make::with(request("llm", 1), |all| change(all.claim.as_mut().unwrap()));
+        assert_eq!(refused_field(request), format!("claim.{field}"));
+    }
+
+    let stop_all =
+        v1::ReconcileRequest { service: "llm".into(), stop_all: true, ..Default::default() };
+    Reconcile::parse(&stop_all).unwrap();
+}
+
+#[test]
+fn service_needs_a_name_that_its_caller_could_allocate() {
+    let bob = scheduler("unix:bob", "");
+    for (caller, service, is_allowed) in [
+        (&bob, "bob/llm", true),
+        (&bob, "llm", true),
+        (&bob, "alice/llm", false),
+        (&scheduler("ci", "llm-"), "llm", true),
+        (&scheduler("ci", "llm-"), "llm-large", true),
+        (&scheduler("ci", "llm-"), "llama", false),
+    ] {
+        let parsed = Reconcile::parse(&request(service, 1)).unwrap();
+        assert_eq!(Reconcile::denial(&parsed, caller).is_none(), is_allowed, "{service}");
+    }
+}
+
+#[tokio::test]
+async fn concurrent_calls_grant_and_offer_each_server_once() {
+    let node = TestNode::start().await;
+    let responses = join_all((0..8).map(|_| call(&node, "ann", request("llm", 3)))).await;
+
+    let offered: Vec<_> = responses.iter().flat_map(|response| &response.to_start).collect();
+    assert!(offered.iter().all(|grant| grant.granted_by == "ann" && grant.uncollected));
+    assert!(responses.iter().all(|response| response.servers.len() == 3));
+    assert_eq!(node.state().allocations_named("llm", None).count(), 3);
+    assert_eq!(offered.len(), 3);
+}
+
+#[tokio::test]
+async fn claim_waits_within_the_quota_of_its_caller() {
+    let node = TestNode::start().await;
+    node.apply(make::set_quota(Some("ann"), Quota { ports: Some(1), ..Quota::default() })).await;
+
+    let progress = call(&node, "ann", request("llm", 2)).await.progress.unwrap();
+    assert_eq!(progress.obstacles[0].kind(), v1::obstacle::Kind::Queued);
+    let state = node.state();
+    let waiting = state.requests().next().unwrap();
+    assert_eq!(state.lease(waiting.lease).unwrap().owner.as_deref(), Some("ann"));
+
+    // The priority is checked like that of any claim.
+    node.apply(make::set_quota(Some("bob"), Quota { max_priority: Some(0), ..Quota::default() }))
+        .await;
+    let urgent = v1::ReconcileRequest { priority: 1, ..request("llm", 1) };
+    let response = call(&node, "bob", urgent).await;
+    assert_eq!(response.progress.unwrap().obstacles[0].kind(), v1::obstacle::Kind::Refused);
+    assert_eq!(response.servers, []);
+}

@@ -1,0 +1,137 @@
+//! A copy of the table on which the planner tries its steps.
+
+use std::sync::Arc;
+
+use portwarden_table::{
+    self as table, Allocation, Claim, Command, EntryBudget, InstanceName, InstanceReport, LeaseId,
+    Millis, Origin, Outcome, Refusal, ReleaseFacts, RequestOptions, Revision, State, StopKind,
+    Token, limits,
+};
+
+use crate::service::Call;
+
+/// The commands of one call. The stops must be applied before the claims.
+#[derive(Debug, Clone, Default)]
+pub struct Steps {
+    pub stops: Vec<Command>,
+    claims: Vec<NewClaim>,
+}
+
+#[derive(Debug, Clone)]
+struct NewClaim {
+    claim: Arc<Claim>,
+    priority: i32,
+    may_wait: bool,
+    known: Revision,
+}
+
+impl Steps {
+    /// Grants the lease on which the claims of one call wait. Each later call renews it, so the
+    /// requests leave the queue a minute after the last one.
+    pub const GRANT_LEASE: Command = Command::GrantLease { ttl: Millis(60_000) };
+
+    pub fn len(&self) -> usize {
+        self.stops.len() + self.claims.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Whether [`Steps::allocations`] needs the result of [`Steps::GRANT_LEASE`].
+    pub fn needs_lease(&self) -> bool {
+        self.claims.iter().any(|new| new.may_wait)
+    }
+
+    pub fn allocations(&self, lease: Option<LeaseId>) -> Vec<Command> {
+        self.claims.iter().map(|new| new.command(lease)).collect()
+    }
+}
+
+impl NewClaim {
+    fn command(&self, lease: Option<LeaseId>) -> Command {
+        let wait = lease.filter(|_| self.may_wait);
+        Command::Allocate {
+            claims: [self.claim.clone()].into(),
+            confirm_within: Millis(limits::SPAN_MAX_MS),
+            known: self.known,
+            options: RequestOptions { priority: self.priority, wait, ..Default::default() },
+        }
+    }
+}
+
+/// The table after the steps so far. A refused step changes neither.
+#[derive(Clone)]
+pub(crate) struct Draft {
+    pub state: State,
+    pub steps: Steps,
+    /// The revision of the table before the steps.
+    pub read_at: Revision,
+    origin: Origin,
+    /// The stand-in for the lease of the waiting claims.
+    lease: Option<LeaseId>,
+}
+
+impl Draft {
+    pub fn new(state: &State, call: &Call) -> Draft {
+        Draft {
+            state: state.clone(),
+            steps: Steps::default(),
+            read_at: state.revision,
+            origin: Origin { caller: call.caller.clone(), ..Origin::default() },
+            lease: None,
+        }
+    }
+
+    /// Stops a server or a waiting request.
+    pub fn stop(
+        &mut self,
+        name: &InstanceName,
+        token: Token,
+        reason: &str,
+        for_good: bool,
+    ) -> Result<(), Refusal> {
+        let (name, reason, kind) = (name.clone(), reason.to_string(), StopKind::Instance);
+        let command = if for_good {
+            Command::StopForGood { name, token, reason, kind }
+        } else {
+            Command::Stop { name, token, reason, kind }
+        };
+        self.apply(&command)?;
+        self.steps.stops.push(command);
+        Ok(())
+    }
+
+    /// Requests a server. Without `may_wait`, it must fit now.
+    pub fn claim(&mut self, claim: Claim, priority: i32, may_wait: bool) -> Result<(), Refusal> {
+        if may_wait
+            && self.lease.is_none()
+            && let Outcome::Lease(lease) = self.apply(&Steps::GRANT_LEASE)?
+        {
+            self.lease = Some(lease.id);
+        }
+
+        let new = NewClaim { claim: Arc::new(claim), priority, may_wait, known: self.read_at };
+        self.apply(&new.command(self.lease))?;
+        self.steps.claims.push(new);
+        Ok(())
+    }
+
+    /// Returns the table after the `run` of this server has released it, and the queue has been
+    /// served for as long as one log entry allows.
+    pub fn after_exit(&self, held: &Allocation) -> Result<State, Refusal> {
+        let mut later = self.clone();
+        let instance = InstanceReport::Ended { exit_code: None };
+        let facts =
+            ReleaseFacts { instance, ports_closed: true, ..ReleaseFacts::by_holder(held.token) };
+        later.apply(&Command::Release { name: held.name().clone(), facts })?;
+
+        let mut budget = EntryBudget::default();
+        while budget.dispatch(&mut later.state, &self.origin).is_some() {}
+        Ok(later.state)
+    }
+
+    fn apply(&mut self, command: &Command) -> Result<Outcome, Refusal> {
+        table::apply(&mut self.state, &self.origin, command).0.outcome
+    }
+}

@@ -1,0 +1,125 @@
+//! The facts that keep a service from being complete, and their sentences.
+
+use std::time::Duration;
+
+use portwarden_table::{Allocation, InstanceName, Refusal, WorkerName};
+
+use crate::memory::{FailedStart, Failure, Wish};
+use crate::servers::{Condition, Server};
+use crate::service::Service;
+
+/// `Obstacle.Kind` in allocator.proto describes each value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ObstacleKind {
+    Disagreement,
+    StartFailed,
+    Refused,
+    NoRoom,
+    Queued,
+    NotServing,
+    ForeignServer,
+    Settling,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Obstacle {
+    pub kind: ObstacleKind,
+    /// The allocation or the waiting request that the fact concerns.
+    pub name: Option<InstanceName>,
+    pub worker: Option<WorkerName>,
+    pub exit_code: Option<i32>,
+    pub message: String,
+}
+
+impl Obstacle {
+    fn new(kind: ObstacleKind, message: String) -> Obstacle {
+        Obstacle { kind, name: None, worker: None, exit_code: None, message }
+    }
+
+    /// `predicate` continues a sentence that begins with the name and the worker.
+    fn about(kind: ObstacleKind, held: &Allocation, predicate: &str) -> Obstacle {
+        let (name, worker) = (held.name().clone(), held.worker.clone());
+        let message = format!("{name} on {worker} {predicate}");
+        Obstacle { name: Some(name), worker: Some(worker), ..Obstacle::new(kind, message) }
+    }
+
+    pub(crate) fn disagreement(other: &Wish, service: &Service) -> Obstacle {
+        let wanted = match (&other.version, service.version()) {
+            (None, _) => "no servers".to_string(),
+            (Some(theirs), Some(ours)) if theirs.name == ours.name && theirs != ours => {
+                format!("{} of version {} with another claim", other.count, theirs.name)
+            }
+            (Some(theirs), _) => format!("{} of version {}", other.count, theirs.name),
+        };
+        Obstacle::new(ObstacleKind::Disagreement, format!("a recent call has wanted {wanted}"))
+    }
+
+    pub(crate) fn start_failed(failed: &FailedStart, next_try_in: Option<Duration>) -> Obstacle {
+        let (exit_code, description) = match &failed.failure {
+            Failure::Uncollected => (None, "was not collected by any `run`"),
+            Failure::Ended { exit_code, description } => (*exit_code, description.as_str()),
+        };
+        let next = next_try_in.map(|delay| format!("; next try in {}", seconds(delay)));
+        let (worker, next) = (&failed.worker, next.unwrap_or_default());
+        let message = format!("the last failed start, on {worker}, {description}{next}");
+        Obstacle {
+            kind: ObstacleKind::StartFailed,
+            name: Some(failed.claim.name.clone()),
+            worker: Some(failed.worker.clone()),
+            exit_code,
+            message,
+        }
+    }
+
+    pub(crate) fn refused(refusal: &Refusal) -> Obstacle {
+        Obstacle::new(ObstacleKind::Refused, refusal.to_string())
+    }
+
+    pub(crate) fn no_room(server: &Server) -> Obstacle {
+        let predicate = "stays, because its replacement would get no place";
+        Obstacle::about(ObstacleKind::NoRoom, &server.held, predicate)
+    }
+
+    pub(crate) fn queued(name: &InstanceName, reason: &str) -> Obstacle {
+        let obstacle =
+            Obstacle::new(ObstacleKind::Queued, format!("{name} is in the queue: {reason}"));
+        Obstacle { name: Some(name.clone()), ..obstacle }
+    }
+
+    /// Returns `None` unless the server should serve, and does not.
+    pub(crate) fn not_serving(server: &Server) -> Option<Obstacle> {
+        let predicate = match (server.condition, &server.held.unhealthy) {
+            (Condition::Unreachable, _) => "is unreachable".to_string(),
+            (Condition::Unknown, _) => "has lost its `run`".to_string(),
+            (Condition::Unhealthy, Some(mark)) => format!("is unhealthy: {}", mark.reason),
+            _ => return None,
+        };
+        Some(Obstacle::about(ObstacleKind::NotServing, &server.held, &predicate))
+    }
+
+    pub(crate) fn foreign(held: &Allocation) -> Obstacle {
+        let caller = held.grant.by.as_deref().unwrap_or("a caller without an identity");
+        let predicate = format!("does not count, because it belongs to {caller}");
+        Obstacle::about(ObstacleKind::ForeignServer, held, &predicate)
+    }
+
+    pub(crate) fn settling(server: &Server, left: Duration) -> Obstacle {
+        let predicate = match server.condition {
+            Condition::Starting => "is starting".to_string(),
+            Condition::Stopping => "is stopping".to_string(),
+            Condition::Working => format!("must stay healthy for another {}", seconds(left)),
+            _ => format!("has another {} to recover", seconds(left)),
+        };
+        Obstacle::about(ObstacleKind::Settling, &server.held, &predicate)
+    }
+
+    pub(crate) fn awaiting_wishes(left: Duration) -> Obstacle {
+        let message = format!("waiting another {} for the calls of other replicas", seconds(left));
+        Obstacle::new(ObstacleKind::Settling, message)
+    }
+}
+
+/// Rounds up, so that no remaining time is shown as 0.
+fn seconds(span: Duration) -> String {
+    format!("{} s", span.as_millis().div_ceil(1000))
+}

@@ -1,0 +1,167 @@
+//! The response to a call: the grants that its caller must start, and the progress.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use portwarden_table::{Allocation, InstanceName, Millis, State};
+
+use crate::memory::{Failure, Memory, Wish};
+use crate::obstacle::Obstacle;
+use crate::servers::{Condition, Roster, Server};
+use crate::service::{Call, Service};
+
+/// Most grants in one response.
+const OFFERS_MAX: usize = 32;
+/// Most offered grants of one worker that wait for their `run`. By default, sshd drops connections
+/// while 10 are logging in.
+const OFFERS_PER_WORKER_MAX: usize = 8;
+
+/// `ReconcileResponse` and `Progress` in allocator.proto describe the fields.
+#[derive(Debug)]
+pub struct Report {
+    pub to_start: Vec<Arc<Allocation>>,
+    pub servers: Vec<Arc<Allocation>>,
+    pub count: usize,
+    pub ready: usize,
+    pub up_to_date: usize,
+    pub is_complete: bool,
+    pub obstacles: Vec<Obstacle>,
+}
+
+impl Report {
+    pub fn summary(&self) -> String {
+        let Report { count, ready, up_to_date, .. } = self;
+        let mut counts = if ready > count {
+            format!("{ready} ready, {count} wanted")
+        } else {
+            format!("{ready} of {count} ready")
+        };
+        if up_to_date < ready && *count > 0 {
+            counts += &format!(", {up_to_date} up to date");
+        }
+        let obstacles = self.obstacles.iter().map(|obstacle| obstacle.message.as_str());
+        [counts.as_str()].into_iter().chain(obstacles).join("; ")
+    }
+}
+
+/// Describes the service after the steps of a [`Plan`](crate::Plan), and records the offers.
+/// `obstacles` are those of the plan, and `unix_time` is only for display.
+pub fn report(
+    state: &State,
+    call: &Call,
+    memory: &mut Memory,
+    mut obstacles: Vec<Obstacle>,
+    unix_time: Millis,
+    failure_of: impl Fn(&InstanceName) -> Option<Failure>,
+) -> Report {
+    let service = &*call.service;
+    let roster = Roster::read(state, call);
+    memory.observe(&roster, service.min_ready, failure_of);
+    let to_start = offer_grants(state, call, &roster, memory);
+
+    let is_ready = |server: &&Server| server.condition == Condition::Working;
+    let is_up_to_date = |server: &&Server| service.has_version(&server.held.claim);
+    let ready = || roster.servers.iter().filter(is_ready);
+    let staying = ready().filter(is_up_to_date).filter(|server| !server.is_on_draining_worker);
+    let is_complete = staying.count() == service.count
+        && roster.servers.iter().filter(|server| is_active(server)).count() == service.count
+        && roster.requests.is_empty();
+
+    obstacles.extend(disagreement(service, memory));
+    obstacles.extend(roster.foreign.as_deref().map(Obstacle::foreign));
+    if !is_complete {
+        obstacles.extend(failed_start(service, &roster, memory));
+        obstacles.extend(waiting_request(state, &roster, unix_time));
+        obstacles.extend(roster.servers.iter().find_map(Obstacle::not_serving));
+    }
+    if !is_complete && obstacles.is_empty() {
+        obstacles.extend(settling(service, &roster, memory));
+    }
+    obstacles.sort_by_key(|obstacle| obstacle.kind);
+    obstacles.dedup_by_key(|obstacle| obstacle.kind);
+
+    Report {
+        to_start,
+        count: memory.count(),
+        ready: ready().count(),
+        up_to_date: ready().filter(is_up_to_date).count(),
+        is_complete,
+        obstacles,
+        servers: roster.servers.into_iter().map(|server| server.held).collect(),
+    }
+}
+
+/// Whether the planner or a `run` will still act on the server. A stopped one without a `run` can
+/// stay in the table for long, for example on a dead machine.
+fn is_active(server: &Server) -> bool {
+    server.condition != Condition::Stopping || server.held.is_supervised()
+}
+
+/// Chooses the uncollected grants that this caller should start.
+fn offer_grants(
+    state: &State,
+    call: &Call,
+    roster: &Roster,
+    memory: &mut Memory,
+) -> Vec<Arc<Allocation>> {
+    let (offered, others): (Vec<_>, Vec<_>) =
+        uncollected(roster).partition(|held| memory.is_offered(held));
+    let mut offers_by_worker = BTreeMap::new();
+    for held in offered {
+        *offers_by_worker.entry(&held.worker).or_insert(0) += 1;
+    }
+
+    let mut to_start = Vec::new();
+    for held in others {
+        let is_startable = call.service.has_version(&held.claim)
+            && call.caller.as_ref().is_none_or(|caller| state.is_accessible(caller, held.name()))
+            && memory.start_delay(held).is_zero();
+        let offers = offers_by_worker.entry(&held.worker).or_insert(0);
+        if is_startable && *offers < OFFERS_PER_WORKER_MAX && to_start.len() < OFFERS_MAX {
+            *offers += 1;
+            memory.record_offer(held);
+            to_start.push(held.clone());
+        }
+    }
+    to_start
+}
+
+fn uncollected(roster: &Roster) -> impl Iterator<Item = &Arc<Allocation>> {
+    roster.counted().map(|server| &server.held).filter(|held| held.is_uncollected())
+}
+
+fn disagreement(service: &Service, memory: &Memory) -> Option<Obstacle> {
+    let differs =
+        |wish: &&Wish| wish.count != service.count || wish.version.as_ref() != service.version();
+    memory.wishes().rev().find(differs).map(|other| Obstacle::disagreement(other, service))
+}
+
+fn failed_start(service: &Service, roster: &Roster, memory: &Memory) -> Option<Obstacle> {
+    let failed = memory.failed_starts(service).next()?;
+    let delays = uncollected(roster).map(|held| memory.start_delay(held));
+    Some(Obstacle::start_failed(failed, delays.filter(|delay| !delay.is_zero()).min()))
+}
+
+fn waiting_request(state: &State, roster: &Roster, unix_time: Millis) -> Option<Obstacle> {
+    let first = roster.requests.iter().min_by_key(|request| request.arrived)?;
+    let reason = state.clone().wait_reason(first);
+    Some(Obstacle::queued(first.name(), &reason.sentence(unix_time)))
+}
+
+/// Names the change that the next step waits for.
+fn settling(service: &Service, roster: &Roster, memory: &Memory) -> Option<Obstacle> {
+    let is_changing =
+        |server: &&Server| server.condition == Condition::Starting || server.is_shutting_down();
+    if let Some(server) = roster.servers.iter().find(is_changing) {
+        return Some(Obstacle::settling(server, Duration::ZERO));
+    }
+    if !memory.knows_all_wishes() {
+        return Some(Obstacle::awaiting_wishes(memory.all_wishes_known_in()));
+    }
+
+    let left = |server| (server, memory.settles_in(server, service.min_ready));
+    let (server, left) = roster.counted().map(left).max_by_key(|(_, left)| *left)?;
+    (!left.is_zero()).then(|| Obstacle::settling(server, left))
+}

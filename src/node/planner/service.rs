@@ -1,0 +1,226 @@
+//! The request of a caller, and the names and labels by which the planner finds its servers.
+//!
+//! The table has no services. A server is an allocation with a name such as `llm-3fa9c1-2.1b7`: the
+//! service, a hash of the caller's identity, the number of the slot, and the revision of the
+//! request. The hash gives each identity its own slots, so one scan of a prefix finds the servers
+//! and little else. Anybody can copy a name, so the planner also checks the caller of each grant.
+//!
+//! The names and labels outlive an upgrade. If they changed, all servers would be replaced.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use portwarden_identity::Principal;
+use portwarden_table::SERVICE_LABEL as APP_LABEL;
+use portwarden_table::{
+    Claim, Holder, InstanceName, Invalid, LabelKey, LabelValue, Millis, Placement, Policy,
+    Revision, Uid, check_count, check_priority, limits,
+};
+use sha2::{Digest as _, Sha256};
+
+/// Most servers of one service. Each call examines all of them.
+const COUNT_MAX: u32 = 1000;
+
+const SERVICE_LABEL: &str = "portwarden/service";
+const VERSION_LABEL: &str = "portwarden/version";
+/// The label with a hash of the claim. After a restore, `run` claims specific ports and GPUs, so
+/// the stored claim no longer shows the request.
+const CLAIM_LABEL: &str = "portwarden/claim";
+/// The labels above, and `app`, by which the policy `Spread` groups servers.
+const ADDED_LABELS: usize = 4;
+
+/// The state that one call wants for a service.
+#[derive(Debug, Clone)]
+pub struct Service {
+    pub(crate) name: LabelValue,
+    pub(crate) count: usize,
+    /// `None` if the call stops all servers.
+    pub(crate) template: Option<Template>,
+    pub(crate) priority: i32,
+    pub(crate) min_ready: Duration,
+}
+
+/// The claim of each new server, apart from its name, uid and slot.
+#[derive(Debug, Clone)]
+pub(crate) struct Template {
+    pub claim: Claim,
+    pub version: Version,
+}
+
+/// The version that a caller has named, together with its claim. A change of either one makes a
+/// server outdated.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Version {
+    pub name: LabelValue,
+    claim_hash: LabelValue,
+}
+
+impl Version {
+    pub fn matches(&self, claim: &Claim) -> bool {
+        claim.labels.get(VERSION_LABEL) == Some(&self.name)
+            && claim.labels.get(CLAIM_LABEL) == Some(&self.claim_hash)
+    }
+}
+
+impl Service {
+    /// A service with `count` servers. The name, uid, slot and holder of the claim are ignored.
+    ///
+    /// # Errors
+    ///
+    /// Names the field of the request that is outside its limits.
+    pub fn new(
+        name: &str,
+        count: u32,
+        version: &str,
+        claim: Claim,
+        priority: i32,
+        min_ready: Duration,
+    ) -> Result<Service, Invalid> {
+        let name = parse_name("service", name)?;
+        if !(1..=COUNT_MAX).contains(&count) {
+            let limit = format!("1 to {COUNT_MAX}; to stop all servers, set stop_all");
+            return Err(Invalid::new("count", count, limit));
+        }
+        let version = parse_name("version", version)?;
+        check_priority("priority", priority)?;
+        let template = Template::new(&name, version, claim).map_err(|e| e.within("claim"))?;
+
+        Ok(Service { name, count: count as usize, template: Some(template), priority, min_ready })
+    }
+
+    /// A service without servers.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid.
+    pub fn stopped(name: &str, min_ready: Duration) -> Result<Service, Invalid> {
+        let name = parse_name("service", name)?;
+        Ok(Service { name, count: 0, template: None, priority: 0, min_ready })
+    }
+
+    pub fn name(&self) -> InstanceName {
+        valid(self.name.as_str())
+    }
+
+    pub(crate) fn version(&self) -> Option<&Version> {
+        self.template.as_ref().map(|template| &template.version)
+    }
+
+    /// Whether the claim has the version of this call.
+    pub(crate) fn has_version(&self, claim: &Claim) -> bool {
+        self.version().is_some_and(|version| version.matches(claim))
+    }
+}
+
+impl Template {
+    fn new(service: &LabelValue, version: LabelValue, claim: Claim) -> Result<Template, Invalid> {
+        check_count("labels", claim.labels.len(), limits::LABELS_MAX - ADDED_LABELS)?;
+        let own_labels = [SERVICE_LABEL, VERSION_LABEL, CLAIM_LABEL];
+        if let Some(key) = own_labels.iter().find(|key| claim.labels.contains_key(**key)) {
+            return Err(Invalid::new("labels", key, "absent, because the cluster sets it"));
+        }
+
+        let mut claim = Claim {
+            name: valid(service.as_str()),
+            uid: valid(service.as_str()),
+            slot: None,
+            holder: Holder::Handover,
+            ..claim
+        };
+        claim.validate()?;
+        let claim_hash = hash_of_claim(&claim);
+
+        // A lost worker should take few servers with it, while whole GPUs should stay free.
+        if let Placement::Select { policy, .. } = &mut claim.placement {
+            *policy = Policy::Spread;
+        }
+        if let Some(gpus) = &mut claim.gpus {
+            gpus.policy.get_or_insert(Policy::Binpack);
+        }
+        // `run --start-timeout` is the only limit on the time that a server needs to load.
+        claim.confirm_within = Some(Millis(limits::SPAN_MAX_MS));
+
+        let app = claim.labels.get(APP_LABEL).unwrap_or(service).clone();
+        let values = [app, service.clone(), version.clone(), claim_hash.clone()];
+        for (key, value) in [APP_LABEL].into_iter().chain(own_labels).zip(values) {
+            claim.labels.insert(valid::<LabelKey>(key), value);
+        }
+        Ok(Template { claim, version: Version { name: version, claim_hash } })
+    }
+
+    /// The claim for one start. Two calls that have read the same revision choose the same name and
+    /// uid, so the table treats the second request as a retry.
+    pub fn claim_for(&self, slot: &InstanceName, read_at: Revision) -> Claim {
+        let start = format!("{:x}", read_at.0);
+        Claim {
+            name: valid(&format!("{slot}.{start}")),
+            uid: valid::<Uid>(&start),
+            slot: Some(slot.clone()),
+            ..self.claim.clone()
+        }
+    }
+}
+
+/// A [`Service`] together with its caller.
+#[derive(Debug, Clone)]
+pub struct Call {
+    pub service: Arc<Service>,
+    /// `None` if the node does not identify its callers.
+    pub caller: Option<Arc<Principal>>,
+    prefix: String,
+}
+
+impl Call {
+    pub fn new(service: Arc<Service>, caller: Option<Arc<Principal>>) -> Call {
+        let identity = caller.as_ref().map_or("", |caller| &caller.name);
+        let prefix = format!("{}-{}-", service.name, hex_hash(identity.as_bytes(), 3));
+        Call { service, caller, prefix }
+    }
+
+    /// The beginning of the names of all slots and servers.
+    pub fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
+    pub(crate) fn slot(&self, number: usize) -> InstanceName {
+        valid(&format!("{}{number}", self.prefix))
+    }
+
+    /// Whether the claim has the label of the service, whoever has sent it.
+    pub(crate) fn has_label(&self, claim: &Claim) -> bool {
+        claim.labels.get(SERVICE_LABEL) == Some(&self.service.name)
+    }
+
+    /// Whether a claim with the prefix belongs to the service. The caller counts and not the owner,
+    /// because the owner changes when the caller joins a team.
+    pub(crate) fn owns(&self, claim: &Claim, sent_by: Option<&Arc<str>>) -> bool {
+        self.has_label(claim) && sent_by == self.caller.as_ref().map(|caller| &caller.name)
+    }
+}
+
+fn parse_name(field: &str, name: &str) -> Result<LabelValue, Invalid> {
+    let limit = format!(
+        "1 to {} characters of A-Z a-z 0-9 - . _ : /, beginning and ending with a letter or digit",
+        limits::LABEL_VALUE_MAX_BYTES
+    );
+    let parsed = LabelValue::parse(name).ok().filter(|_| !name.is_empty());
+    parsed.ok_or_else(|| Invalid::new(field, name, limit))
+}
+
+/// Parses a name that was built from valid parts.
+fn valid<T: std::str::FromStr<Err = Invalid>>(name: &str) -> T {
+    name.parse().expect("a valid name of a service stays valid with a short suffix")
+}
+
+/// Hashes the stored form of a claim, which no upgrade changes. The program is only for display.
+fn hash_of_claim(claim: &Claim) -> LabelValue {
+    let claim = Claim { program: None, ..claim.clone() };
+    let bytes = bincode::encode_to_vec(claim, bincode::config::standard());
+    valid(&hex_hash(&bytes.expect("writing to a vector cannot fail"), 8))
+}
+
+/// The first bytes of the SHA-256, as hexadecimal digits.
+fn hex_hash(data: &[u8], bytes: usize) -> String {
+    format!("{:02x}", Sha256::digest(data)[..bytes].iter().format(""))
+}

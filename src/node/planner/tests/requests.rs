@@ -1,0 +1,70 @@
+//! The limits of a request, and the names and labels that must outlive an upgrade.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use portwarden_table::{Claim, Revision, make};
+
+use super::world::{self, World};
+use crate::{Call, Service};
+
+#[test]
+fn names_and_labels_never_change() {
+    let service = world::service("llm", 1, "v1", world::claim(1, Some(11)), 0);
+    let call = Call::new(Arc::new(service), make::origin_of("ann").caller);
+    let claim = call.service.template.as_ref().unwrap().claim_for(&call.slot(2), Revision(27));
+
+    let labels = claim.labels.iter().map(|(key, value)| format!("{key}={value}")).join(" ");
+    assert_eq!(
+        format!("{} {labels}", claim.name),
+        "llm-49915e-2.1b app=llm portwarden/claim=1ac2bd09f0372132 portwarden/service=llm \
+         portwarden/version=v1"
+    );
+}
+
+#[test]
+fn value_outside_its_limit_is_refused_with_its_field() {
+    let new = |name: &str, count, version: &str, claim, priority| {
+        Service::new(name, count, version, claim, priority, Duration::ZERO).err().map(|e| e.field)
+    };
+    let with_labels = |keys: Vec<String>| {
+        let pairs = keys.iter().map(|key| (key.as_str(), "x")).collect_vec();
+        Claim { labels: make::labels(&pairs), ..world::claim(1, None) }
+    };
+    let labels = |count| with_labels((0..count).map(|i| format!("k{i}")).collect());
+    let (longest, too_long) = ("a".repeat(128), "a".repeat(129));
+
+    assert_eq!(new(&longest, 1000, &longest, labels(28), 1000), None);
+    for (refused, field) in [
+        (new("", 1, "v1", labels(0), 0), "service"),
+        (new(&too_long, 1, "v1", labels(0), 0), "service"),
+        (new("llm", 0, "v1", labels(0), 0), "count"),
+        (new("llm", 1001, "v1", labels(0), 0), "count"),
+        (new("llm", 1, "", labels(0), 0), "version"),
+        (new("llm", 1, "v 1", labels(0), 0), "version"),
+        (new("llm", 1, "v1", labels(0), 1001), "priority"),
+        (new("llm", 1, "v1", labels(29), 0), "claim.labels"),
+        (new("llm", 1, "v1", with_labels(vec!["portwarden/version".into()]), 0), "claim.labels"),
+        (new("llm", 1, "v1", make::claim("empty", "w"), 0), "claim.ports"),
+    ] {
+        assert_eq!(refused.as_deref(), Some(field));
+    }
+}
+
+/// A flood of different counts evicts the wish for three servers from the memory.
+#[test]
+fn evicted_wish_stops_no_server_early() {
+    let mut world = World::default();
+    let service =
+        |count, priority| world::service("llm", count, "v1", world::claim(1, None), priority);
+    world.add_worker("w1", 3, 24);
+    world.set_replica("a", "ann", service(3, 0));
+    (0..100).for_each(|_| world.advance_one_second());
+
+    for priority in 0..40 {
+        world.set_replica(&format!("b{priority}"), "ann", service(1, priority));
+    }
+    (0..100).for_each(|_| world.advance_one_second());
+    assert_eq!(world.ready(), 3);
+}
