@@ -281,7 +281,7 @@ impl Coverage {
 }
 
 /// The typical ages of all stored horizons.
-fn horizons(state: &State) -> impl Iterator<Item = Millis> {
+pub fn horizons(state: &State) -> impl Iterator<Item = Millis> {
     state.queue_records().filter_map(|record| match record {
         QueueRecord::Horizon(_, horizon) => Some(horizon.typical_age),
         _ => None,

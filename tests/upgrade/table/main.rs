@@ -37,7 +37,7 @@ use std::process::ExitCode;
 use baseline_identity as identity;
 use baseline_table::{self as table, Command, FEATURE_LEVEL, FEATURE_LEVEL_MIN, Origin, make};
 
-use crate::coverage::Coverage;
+use crate::coverage::{Coverage, horizons};
 use crate::effect::encode;
 use crate::random_log::RandomLog;
 
@@ -109,9 +109,8 @@ fn compare_log(seed: u64, coverage: &mut Coverage) {
 fn raised_baseline(log: &mut RandomLog) -> baseline::replica::Replica {
     let mut replica = baseline::replica::Replica::at_level(FEATURE_LEVEL_MIN);
     for count in 0.. {
-        // The levels differ in where a request reserves, so the rise waits for a reservation.
-        let has_reservation = replica.state.requests().any(|head| head.reservation().is_some());
-        if count >= COMMANDS_AT_LOWEST_LEVEL && has_reservation {
+        // A horizon exists only while a request waits behind a long job, so the rise waits for one.
+        if count >= COMMANDS_AT_LOWEST_LEVEL && horizons(&replica.state).next().is_some() {
             break;
         }
 
