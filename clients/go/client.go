@@ -1,8 +1,7 @@
 // Package portwarden is the Go client of portwarden, a replicated allocator of ports and GPUs.
 //
-// A scheduler needs three calls. [Client.List] shows which of its slots are filled, [Client.Ensure]
-// requests a grant for an empty slot, and [Client.Stop] ends a server. It starts each server
-// with `portwarden run`, which supervises it. A scheduler that supervises its servers itself uses
+// A scheduler calls [Client.Reconcile] in a loop, and starts the returned grants with
+// `portwarden run`. A scheduler that supervises its servers itself uses [Client.Ensure],
 // [Client.Allocate], [Client.Confirm], [Client.Release] and a [Lease].
 //
 // Each call retries at one node after the other, until its context or [Config.Timeout] ends it.

@@ -156,7 +156,12 @@ func classify(httpStatus int, body []byte) *failure {
 			}
 		}
 	}
-	return &failure{outcomeOf(status), errors.New(status.Message), status, retryDelay}
+
+	cause := errors.New(status.Message)
+	if status.Code == "unimplemented" {
+		cause = fmt.Errorf("%w; upgrade all nodes that are older than this client", cause)
+	}
+	return &failure{outcomeOf(status), cause, status, retryDelay}
 }
 
 func outcomeOf(status Error) outcome {

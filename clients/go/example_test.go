@@ -4,6 +4,7 @@ package portwarden_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"time"
@@ -71,6 +72,33 @@ func ExampleClient_Ensure() {
 	// Output:
 	// llm-0 created: true waits: false
 	// llm-1 created: false waits: true
+}
+
+// Nothing starts this grant, so the service does not become ready.
+func ExampleClient_Reconcile() {
+	ctx := context.Background()
+	pw, err := portwarden.New(portwarden.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer pw.Close()
+
+	claim := portwarden.Claim{Ports: []portwarden.PortRequest{{Count: 1}}}
+	service, err := pw.Reconcile(ctx, portwarden.ReconcileRequest{Service: "api", Count: 1, Version: "v1", Claim: &claim})
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(service.ToStart[0].Worker, service.Progress.Ready, "of", service.Progress.Count)
+
+	// A forgotten count or version stops no server.
+	_, err = pw.Reconcile(ctx, portwarden.ReconcileRequest{Service: "api", Version: "v1", Claim: &claim})
+	fmt.Println("without a count:", errors.Is(err, portwarden.ErrInvalid))
+	_, err = pw.Reconcile(ctx, portwarden.ReconcileRequest{Service: "api", Count: 1, Claim: &claim})
+	fmt.Println("without a version:", errors.Is(err, portwarden.ErrInvalid))
+	// Output:
+	// gpu1 0 of 1
+	// without a count: true
+	// without a version: true
 }
 
 func ExampleClient_Call() {

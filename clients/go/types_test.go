@@ -13,6 +13,8 @@ import (
 
 // messages has the types that are not part of another one, by their names in the proto files.
 var messages = map[string]any{
+	"ReconcileRequest":    ReconcileRequest{},
+	"ReconcileResponse":   Service{},
 	"AllocateRequest":     allocateRequest{},
 	"AllocateResponse":    allocateResponse{},
 	"EnsureResponse":      ensureResponse{},

@@ -4,7 +4,7 @@
         pw.run(Claim("web-0", ports=[Ports("http")]), ["./server", "--port", "{port}"])
 
 `Client` is for threads, and `AsyncClient` for asyncio. They have the same methods. A scheduler
-needs only `ensure` with a handover, `allocations` and `stop`: see docs/guides/schedulers.md.
+needs only `reconcile`: see docs/guides/schedulers.md.
 """
 
 from ._client import AsyncClient, Client, Held
@@ -47,13 +47,16 @@ from .types import (
     HistorySum,
     Listing,
     Liveness,
+    Obstacle,
     OwnerQuota,
     Phase,
     Port,
     PortPeriod,
     Ports,
     Process,
+    Progress,
     Quota,
+    Service,
     State,
     Stop,
     Unhealthy,
@@ -94,6 +97,7 @@ __all__ = [
     "NameTaken",
     "NoCapacity",
     "NotFound",
+    "Obstacle",
     "OutcomeUnknown",
     "OwnerQuota",
     "PermissionDenied",
@@ -103,9 +107,11 @@ __all__ = [
     "Ports",
     "PortwardenError",
     "Process",
+    "Progress",
     "Quota",
     "Refused",
     "RequestEnded",
+    "Service",
     "StaleToken",
     "State",
     "Stop",

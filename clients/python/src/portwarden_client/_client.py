@@ -37,6 +37,7 @@ from .types import (
     Liveness,
     OwnerQuota,
     Quota,
+    Service,
     Stop,
     WaitingRequest,
     Worker,
@@ -113,6 +114,30 @@ class Client:
 
     def __exit__(self, *exception: object) -> None:
         self.close()
+
+    def reconcile(
+        self,
+        service: str,
+        *,
+        count: int = 0,
+        version: str = "",
+        claim: Claim | None = None,
+        priority: int = 0,
+        min_ready: Duration | None = None,
+        stop_all: bool = False,
+    ) -> Service:
+        """Takes the next safe steps towards `count` ready servers of one version."""
+        return run(
+            self._core.reconcile(
+                service,
+                count=count,
+                version=version,
+                claim=claim,
+                priority=priority,
+                min_ready=min_ready,
+                stop_all=stop_all,
+            )
+        )
 
     @overload
     def allocate(

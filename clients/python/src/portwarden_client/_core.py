@@ -9,9 +9,10 @@ from __future__ import annotations
 from ._calls.history import HistoryCalls
 from ._calls.quotas import QuotaCalls
 from ._calls.replicas import ReplicaCalls
+from ._calls.services import ServiceCalls
 from ._holding.hold import HoldCalls
 from ._holding.keeper import E
 
 
-class Core(ReplicaCalls[E], HoldCalls[E], QuotaCalls[E], HistoryCalls[E]):
+class Core(ServiceCalls[E], ReplicaCalls[E], HoldCalls[E], QuotaCalls[E], HistoryCalls[E]):
     """Has the calls of all subjects."""

@@ -505,6 +505,51 @@ class Ensured(NamedTuple):
 
 
 @dataclass(frozen=True)
+class Obstacle:
+    """A fact that keeps a service from being complete."""
+
+    kind: str = ""
+    """A value such as `START_FAILED` or `QUEUED`. `allocator.proto` lists them."""
+    name: str = ""
+    """The server or the waiting request. Like `worker`, it can be empty."""
+    worker: str = ""
+    exit_code: Optional[int] = None
+    """It is set if a start has failed because the server has exited."""
+    message: str = ""
+    """The fact as a sentence for people."""
+
+
+@dataclass(frozen=True)
+class Progress:
+    """Compares a service with the request of this caller."""
+
+    count: int = 0
+    """The highest count that any replica has sent recently."""
+    ready: int = 0
+    """The number of `ACTIVE` servers."""
+    up_to_date: int = 0
+    """The number of `ACTIVE` servers with the version and the claim of this caller."""
+    complete: bool = False
+    """The service has exactly the requested servers. All are `ACTIVE`, and none has to move."""
+    obstacles: list[Obstacle] = field(default_factory=list)
+    summary: str = ""
+    """All of this as a sentence for people."""
+
+
+@dataclass(frozen=True)
+class Service:
+    """The result of `reconcile`."""
+
+    to_start: list[Allocation] = field(default_factory=list)
+    """The grants that this caller must start now. If no `run` collects a grant, a later call
+    returns it again."""
+    servers: list[Allocation] = field(default_factory=list)
+    """The allocations of the service in order of name, in any state. See also `discover`."""
+    progress: Progress = field(default_factory=Progress)
+    revision: int = 0
+
+
+@dataclass(frozen=True)
 class WaitingRequest:
     """A request in the queue."""
 

@@ -21,7 +21,7 @@ _CODES = {400: "internal", 401: "unauthenticated", 403: "permission_denied", 404
 _UNCERTAIN = {"unknown", "internal", "canceled", "deadline_exceeded", "unavailable", "data_loss"}
 _NOT_SERVED = (
     "the server does not implement this method; check that the endpoint is the `serve --listen` "
-    "address of a node, and that the node is not older than this client"
+    "address of a node, and upgrade all nodes that are older than this client"
 )
 
 

@@ -1,0 +1,48 @@
+package portwarden
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestReconcileAtAnOldNode(t *testing.T) {
+	var responses []string
+	for range 100 {
+		responses = append(responses, problem("unimplemented", "", ""))
+	}
+	client, _ := connect(t, Config{}, responses...)
+
+	ctx, cancel := context.WithTimeout(background, 2*time.Second)
+	defer cancel()
+	_, err := client.Reconcile(ctx, ReconcileRequest{Service: "llm", StopAll: true})
+	if !errors.Is(err, ErrUnavailable) || !strings.Contains(err.Error(), "upgrade all nodes") {
+		t.Fatal(err)
+	}
+}
+
+func TestDiscover(t *testing.T) {
+	ports := []Port{{Name: "metrics", Number: 1}, {Name: "http", Number: 2}}
+	listed := Allocation{Address: "fd00::7", Ports: ports, Discovery: DiscoveryListed}
+	fallback := Allocation{Address: "b", Ports: ports, Discovery: DiscoveryFallback}
+	hidden := Allocation{Address: "c", Ports: ports, Discovery: DiscoveryHidden}
+	loopback := Allocation{Address: "d", Ports: ports, Discovery: DiscoveryListed, LoopbackPorts: []uint32{2}}
+
+	for _, test := range []struct {
+		servers []Allocation
+		port    string
+		want    []string
+	}{
+		{[]Allocation{listed, fallback, hidden}, "http", []string{"[fd00::7]:2"}},
+		{[]Allocation{loopback, fallback, hidden}, "http", []string{"b:2"}},
+		{[]Allocation{loopback, fallback, hidden}, "", []string{"d:1"}},
+		{[]Allocation{listed}, "grpc", nil},
+	} {
+		if found := Discover(test.servers, test.port); !slices.Equal(found, test.want) {
+			t.Errorf("port %q: found %v instead of %v", test.port, found, test.want)
+		}
+	}
+}

@@ -1,0 +1,59 @@
+"""`reconcile`, the one call of a scheduler."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from .._durations import Duration, to_seconds
+from .._holding.keeper import E
+from .._transport import call as calls
+from ..types import Claim, Service, check_type
+from .base import ClientState
+from .grants import check_claim
+
+RECONCILE = calls.Method("Allocator/Reconcile", calls.Effect.REPEATABLE, Service)
+
+
+class ServiceCalls(ClientState[E]):
+    async def reconcile(
+        self,
+        service: str,
+        *,
+        count: int = 0,
+        version: str = "",
+        claim: Claim | None = None,
+        priority: int = 0,
+        min_ready: Duration | None = None,
+        stop_all: bool = False,
+    ) -> Service:
+        """Takes the next safe steps towards `count` ready servers of one version.
+
+        Call it every few seconds, in any number of replicas with the same credentials. Start each
+        grant in `to_start` on its worker, with `portwarden run NAME --grant TOKEN`. After any
+        error, call again.
+
+        - `version` identifies the command of the servers. Change it to roll a new command out.
+        - `claim` has the resources of one server. It has no name, slot or lease.
+        - `priority` is that of `allocate`.
+        - `min_ready` is the time for which a new server must stay healthy before the next one is
+          replaced. The default is 60 s.
+        - `stop_all` stops all servers, and needs no other argument than `service`. Repeat the call
+          until the progress is `complete`.
+
+        Without `stop_all`, a count of 0 or an empty version raises `InvalidRequest`. So a failed
+        query of your database cannot stop a service.
+        """
+        check_type("version", version, str, 'a text, such as "v2"')
+        request: dict[str, Any] = {"service": service, "count": count, "version": version}
+        request.update(priority=priority, stopAll=stop_all)
+
+        if claim is not None:
+            check_claim(claim)
+            request["claim"] = claim._message(0)
+        if min_ready is not None:
+            seconds = to_seconds("min_ready", min_ready)
+            if seconds < 1:
+                raise ValueError(f"min_ready {min_ready} must be at least 1 s")
+            request["minReadyMs"] = str(round(seconds * 1000))
+
+        return await self._caller.call(RECONCILE, request)

@@ -1,0 +1,62 @@
+"""Tests of `reconcile`. tests/recipes runs whole schedulers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from fake import Fake, problem
+from nodes import READY_TIMEOUT, running
+
+from portwarden_client import Claim, Client, InvalidRequest, Unavailable
+
+CLAIM = Claim(ports=["http"], gpus=1)
+
+
+@pytest.fixture
+def real(tmp_path: Path) -> Iterator[Client]:
+    """A client of a real node, whose worker has one GPU."""
+    with running(tmp_path, 1) as cluster, Client(cluster.endpoints, timeout=READY_TIMEOUT) as pw:
+        resources = ["--gpu=memory=24GiB", "--range=service=40000-40063"]
+        cluster.run("worker", "register", "gpu1", "--address=10.0.0.7", *resources)
+        yield pw
+
+
+def test_service_has_grants_and_progress(real: Client) -> None:
+    service = real.reconcile("llm", count=2, version="v1", claim=CLAIM, min_ready="1s")
+    [grant] = service.to_start
+    assert (grant.worker, grant.port("http"), grant.uncollected) == ("gpu1", 40000, True)
+    assert service.servers == [grant]
+
+    progress = service.progress
+    assert (progress.count, progress.ready, progress.complete) == (2, 0, False)
+    assert "QUEUED" in [obstacle.kind for obstacle in progress.obstacles]
+
+
+def test_only_an_explicit_request_stops_all_servers(real: Client) -> None:
+    wanted: dict[str, Any] = {"count": 1, "version": "v1", "claim": CLAIM}
+    [grant] = real.reconcile("llm", **wanted).to_start
+
+    for field, missing in [("count", 0), ("count", None), ("version", ""), ("claim", None)]:
+        with pytest.raises(InvalidRequest, match=field):
+            real.reconcile("llm", **{**wanted, field: missing})
+    assert real.allocations() == [grant]
+
+    deadline = time.monotonic() + READY_TIMEOUT
+    while any(held.fills_slot for held in real.reconcile("llm", stop_all=True).servers):
+        assert time.monotonic() < deadline, "the server is not stopped"
+        time.sleep(0.5)
+
+
+def test_zero_is_not_the_default_of_min_ready(pw: Client) -> None:
+    with pytest.raises(ValueError, match="min_ready 0 must be at least 1 s"):
+        pw.reconcile("llm", count=1, version="v1", claim=CLAIM, min_ready=0)
+
+
+def test_old_node_needs_an_upgrade(node: Fake, pw: Client) -> None:
+    node.answers["Allocator/Reconcile"].extend([problem("unimplemented")] * 1000)
+    with pytest.raises(Unavailable, match="upgrade all nodes"):
+        pw.reconcile("llm", stop_all=True)
