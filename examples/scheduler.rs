@@ -2,7 +2,7 @@
 //! `cargo run --example scheduler -- 10 127.0.0.1:7601`.
 //!
 //! The replicas are equal: they elect no leader, and portwarden is their only store. Give all of
-//! them the same count. docs/guides/supervision.md explains the calls. Prefer the short path of
+//! them the same count. docs/guides/supervision.md explains the calls. Prefer the scheduler of
 //! docs/guides/schedulers.md, which leaves the supervision to `portwarden run`.
 
 use std::collections::BTreeMap;

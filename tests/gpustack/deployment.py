@@ -73,10 +73,10 @@ MODEL_CONFIG = {
 QUARTER = f"{USABLE_MIB // 4}MiB"
 SERVICE = {
     "name": "alice/chat",
-    "version": 1,
+    "version": "v1",
     "command": "vllm --port {port} --gpu-memory-utilization 0.25",
-    "gpu_memory": QUARTER,
-    "stop_delay": "0s",
+    "gpuMemoryMiB": USABLE_MIB // 4,
+    "minReadySeconds": 1,
 }
 
 
@@ -210,7 +210,8 @@ class Deployment:
         self.gpu1.start("scheduler", command, "alice")
 
     def scale_scheduler(self, count: int) -> None:
-        (HOMES / "alice/service.json").write_text(json.dumps({**SERVICE, "count": count}))
+        (HOMES / "alice/new.json").write_text(json.dumps({**SERVICE, "count": count}))
+        (HOMES / "alice/new.json").replace(HOMES / "alice/service.json")
 
     def query(self, command: str) -> Any:
         """Returns the JSON of a subcommand of portwarden."""

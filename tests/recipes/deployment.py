@@ -60,25 +60,23 @@ class Deployment:
     The replicas and each `run` are the Unix user alice, at the socket of their machine.
     """
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, count: int = 10) -> None:
         self.machine = machine
         self.ups: dict[str, subprocess.Popen[bytes]] = {}
         self._install_server()
         fleet.create_network(machine, MACHINES)
         self._start_cluster()
-        machine.callback(machine.run, "tail -n 30 llm-*.log || true", "alice")
+        machine.callback(machine.run, "tail -n 30 servers.log || true", "alice")
 
         self.service = json.loads((ROOT / "examples/service.json").read_text())
-        self.configure(command="serve {address} {port}")
-        if not LLAMA_DIR:
-            self.configure(stable_seconds=2)
+        self.configure(name="alice/llm", count=count, command="serve {address} {port}")
         machine.stand_in("ssh", SSH)
         self.start_replicas()
 
         start_nginx(machine)
         (HOMES / "root/llm.conf.j2").write_text(TEMPLATE + TRACING)
         machine.start(
-            "portwarden resolve --selector app=llm --prefix alice/ --template llm.conf.j2"
+            "portwarden resolve --selector app=alice/llm --prefix alice/ --template llm.conf.j2"
             f" --to {UPSTREAMS} -- nginx -s reload"
         )
 
@@ -193,8 +191,8 @@ class Deployment:
     def has_converged(self) -> bool:
         """Whether the table, nginx and the workers have exactly the wanted servers."""
         allocations = self.pw.allocations(name_prefix="alice/")
-        wanted = [("BOUND", str(self.service["version"]))] * self.service["count"]
-        if [(held.phase, held.labels["version"]) for held in allocations] != wanted:
+        wanted = [("BOUND", self.service["version"])] * self.service["count"]
+        if [(held.phase, held.labels["portwarden/version"]) for held in allocations] != wanted:
             return False
 
         granted = sorted(Server(held.name, f"{held.address}:{held.port()}") for held in allocations)

@@ -38,6 +38,7 @@ ip netns add {name}
 mkdir -p /etc/netns/{name}/portwarden
 touch /etc/machine-id
 echo {name} >/etc/netns/{name}/machine-id
+printf 'Host {name}\\nHostName {address}\\n' >>/etc/ssh/ssh_config
 ip link add {name} master lan type veth peer name eth0 netns {name}
 ip -n {name} address add {address}/24 dev eth0
 ip -n {name} link set eth0 up
@@ -80,7 +81,7 @@ def start_agent(
 ) -> subprocess.Popen[bytes]:
     return machine.start(
         f"ip netns exec {worker} portwarden agent {shlex.join(cluster.client_flags)}"
-        f" --worker {worker} --address {WORKERS[worker]} --range service=20000-20031"
+        f" --worker {worker} --address {WORKERS[worker]} --range service=20000-20199"
         f" --gpu memory={gpu_memory},uuid=GPU-{worker} --interval 1s"
     )
 
@@ -107,17 +108,20 @@ def processes(*workers: str) -> dict[int, list[str]]:
     return found
 
 
+def instance_name(pid: int) -> str | None:
+    """Returns the name that `run` has given to a process. One that has just ended has none."""
+    with suppress(OSError):
+        lines = Path(f"/proc/{pid}/environ").read_text().split("\0")
+        return dict(line.split("=", 1) for line in lines if line).get("PORTWARDEN_NAME")
+    return None
+
+
 def servers(*workers: str) -> dict[int, Server]:
     """Returns the servers that really run on these workers, by their pids."""
     found = {}
     for pid, words in processes(*workers).items():
-        if Path(words[0]).name not in ("python3", "llama-server"):
-            continue
-        # A process that has just ended has no variables.
-        with suppress(OSError, KeyError):
-            lines = Path(f"/proc/{pid}/environ").read_text().split("\0")
-            variables = dict(line.split("=", 1) for line in lines if line)
+        if Path(words[0]).name in ("python3", "llama-server") and (name := instance_name(pid)):
             address = next(word for word in words if word in WORKERS.values())
             port = next(word for word in words if word.isdecimal())
-            found[pid] = Server(variables["PORTWARDEN_NAME"], f"{address}:{port}")
+            found[pid] = Server(name, f"{address}:{port}")
     return found

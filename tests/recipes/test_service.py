@@ -6,7 +6,7 @@ The test prints the table of docs/tutorials/scheduler.md. It has two forms:
   `.ci/run` uses this form.
 - `.ci/run llama` sets LLAMA_DIR, a directory with bin/llama-server and tiny.gguf. All events run,
   and each outage lasts longer than the lease of `run`. A second test fills the GPUs with jobs,
-  and a third one loses the worker that has most servers.
+  a third one loses the worker that has most servers, and a fourth one has only one server.
 
 `EVENTS="hang_server cut_workers"` runs only the functions with these names.
 """
@@ -105,12 +105,13 @@ def test_service_keeps_answering(machine: Machine, capsys: pytest.CaptureFixture
     machine.run(
         f"ip netns exec node1 {AS_USER} bob portwarden allocate llm-0.bob --slot llm-0"
         " --worker node1 --port http=any --bound --confirm-within 24h --timeout 60s"
-        " --label app=llm --label version=v2"
+        " --label app=alice/llm --label portwarden/service=alice/llm"
     )
 
     events = [fail_schedulers, fail_nodes, kill_server, fail_checks, kill_worker, change_count]
     if LLAMA_DIR:
-        events += [kill_ssh, hang_server, lose_model, roll_out_and_back, stop_up, cut_workers]
+        events += [kill_ssh, hang_server, lose_model, roll_out, drain, roll_back]
+        events += [stop_up, cut_workers]
     chosen = [globals()[name] for name in os.environ.get("EVENTS", "").split()]
     run_events(site, chosen or events, capsys)
 
@@ -126,6 +127,12 @@ def test_service_on_full_gpus(machine: Machine, capsys: pytest.CaptureFixture[st
 @pytest.mark.skipif(not LLAMA_DIR, reason="a part of `.ci/run llama`")
 def test_service_loses_most_servers(machine: Machine, capsys: pytest.CaptureFixture[str]) -> None:
     run_events(Deployment(machine), [move_servers_to_gpu2, kill_fullest_worker], capsys)
+
+
+@needs_nginx
+@pytest.mark.skipif(not LLAMA_DIR, reason="a part of `.ci/run llama`")
+def test_service_with_one_server(machine: Machine, capsys: pytest.CaptureFixture[str]) -> None:
+    run_events(Deployment(machine, count=1), [roll_out, drain], capsys)
 
 
 def run_events(
@@ -246,7 +253,7 @@ def lose_model(site: Deployment, observer: Observer) -> None:
     with observer.event("the model is missing on a worker, whose servers are killed"):
         crashes.unlink(missing_ok=True)
         Path("/run/no-model-on-gpu2").touch()
-        # A replica that saw a young server end would avoid the worker without trying it.
+        # If the planner saw a young server end, it would avoid the worker without trying it.
         with site.without_replicas():
             fleet.kill(observer.choose_victims(10, "gpu2"))
             observer.wait_until_unlisted()
@@ -263,31 +270,48 @@ def change_count(site: Deployment, observer: Observer) -> None:
         site.configure(count=3)
         site.converge(min_listed=3)
 
-    command, version = site.service["command"], site.service["version"]
-    with observer.event("a new version crashes at each start, and is rolled back"):
-        site.configure(version=version + 1, command="sh -c 'echo >>crashes; exit 1'")
-        wait_for(lambda: len((HOMES / "alice/crashes").read_text()) >= 3, "three crashes")
-        wait_for(lambda: len(site.listed()) == 2, "only one server has left")
-        site.configure(version=version + 2, command=command)
-        site.converge(min_listed=2)
+    before = dict(site.service)
+    with observer.harmless_event("a new version crashes at each start, and is rolled back"):
+        site.configure(version="crashes", command="sh -c 'echo >>crashes; exit 1'")
+        wait_for(lambda: len((HOMES / "alice/crashes").read_text()) >= 2, "two crashes")
+        site.configure(**before)
+        site.converge(min_listed=3)
 
     with observer.event("the count rises from 3 to 10"):
         site.configure(count=10)
         site.converge(min_listed=3)
 
 
-def roll_out_and_back(site: Deployment, observer: Observer) -> None:
+def roll_out(site: Deployment, observer: Observer) -> None:
+    """No server is broken in this event or the next, so the observer accepts not even a retry."""
+    with observer.event("a new version replaces all servers"):
+        site.configure(version="v2")
+        site.converge(min_listed=site.service["count"])
+
+
+def drain(site: Deployment, observer: Observer) -> None:
+    worker = max(WORKERS, key=lambda worker: len(fleet.servers(worker)))
+
+    def is_empty() -> bool:
+        assert len(site.listed()) >= site.service["count"]
+        return not site.pw.allocations(worker=worker)
+
+    with observer.event("a worker is drained"):
+        site.command(f"worker drain {worker}")
+        wait_for(is_empty, "the servers move", RECOVERY_TIMEOUT, interval=0.5)
+        site.converge(min_listed=site.service["count"])
+    site.command(f"worker uncordon {worker}")
+
+
+def roll_back(site: Deployment, observer: Observer) -> None:
     def count_unhealthy() -> int:
         return sum(bool(held.unhealthy) for held in site.pw.allocations())
 
-    with observer.event("a new version replaces all ten servers"):
-        site.configure(version=site.service["version"] + 1)
-        site.converge(min_listed=9)
-
-    with observer.event("all servers of that version turn 503, and it is rolled back"):
-        turn_503(observer.choose_victims(10, *WORKERS))
-        wait_for(lambda: count_unhealthy() == 10, "all are marked", interval=0.5)
-        site.configure(version=site.service["version"] + 1)
+    with observer.event("all servers turn 503, and their version is rolled back"):
+        with site.without_replicas():
+            turn_503(observer.choose_victims(10, *WORKERS))
+            wait_for(lambda: count_unhealthy() == 10, "all are marked", interval=0.5)
+            site.configure(version="v1")
         site.converge(min_listed=1)
 
 
@@ -362,16 +386,13 @@ def restart_before_jobs(site: Deployment, observer: Observer) -> None:
     """A job that got a GPU even for a moment would have left the queue."""
     tickets = {request.ticket for request in site.pw.queue()}
     kill_server(site, observer)
-    with observer.event("a new version replaces all ten servers"):
-        site.configure(version=site.service["version"] + 1)
+    with observer.event("a new version replaces all servers, each in place"):
+        site.configure(version="v2")
         site.converge(min_listed=9)
     assert {request.ticket for request in site.pw.queue()} == tickets
 
 
 def shrink_and_grow(site: Deployment, observer: Observer) -> None:
-    def tickets() -> set[int]:
-        return {request.ticket for request in site.pw.queue(name_prefix="alice/")}
-
     with observer.event("the count falls to 9, and a job gets the memory"):
         before = site.jobs()
         site.configure(count=9)
@@ -380,12 +401,9 @@ def shrink_and_grow(site: Deployment, observer: Observer) -> None:
         [job] = site.jobs() - before
         assert job.startswith("bob/next")
 
-    with observer.event("the count rises to 10, the waiting replicas are killed, and a job ends"):
+    with observer.event("the count rises to 10, and that job ends"):
         site.configure(count=10)
-        wait_for(tickets, "the slot waits", interval=0.5)
-        with site.without_replicas():
-            [orphaned] = tickets()
-        wait_for(lambda: tickets() - {orphaned}, "a new request", RECOVERY_TIMEOUT, interval=0.5)
+        wait_for(lambda: site.pw.queue(name_prefix="alice/"), "the server waits", interval=0.5)
         site.pw.stop(job)
         site.converge(min_listed=9)
 

@@ -45,7 +45,7 @@ def test_readme_demo_and_shared_machine(machine: Machine) -> None:
 
 def test_readme_replicas_and_replaced_node(machine: Machine) -> None:
     readme = sections("README.md")
-    start, race, crash = blocks(readme["For authors of schedulers: replicas on three nodes"])
+    _, start, race, crash = blocks(readme["For authors of schedulers: replicas on three nodes"])
     [replace] = blocks(readme["For operators: replace a node"])
     (HOMES / "root/target").mkdir()
     shutil.copytree(ROOT / "examples", HOMES / "root/examples")

@@ -1,0 +1,62 @@
+// One replica of a scheduler: `scheduler service.json`. See docs/guides/schedulers.md.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"log"
+	"os"
+	"os/exec"
+	"time"
+
+	"portwarden"
+)
+
+// Model stands for a row of your database.
+type Model struct {
+	Name, Version, Command        string
+	Count                         uint32
+	GPUMemoryMiB, MinReadySeconds uint64
+}
+
+func main() {
+	pw, err := portwarden.New(portwarden.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	for ; ; time.Sleep(2 * time.Second) {
+		var model Model
+		if text, err := os.ReadFile(os.Args[1]); err != nil || json.Unmarshal(text, &model) != nil {
+			log.Fatalf("cannot read a model from %s", os.Args[1])
+		}
+
+		service, err := pw.Reconcile(context.Background(), portwarden.ReconcileRequest{
+			Service: model.Name, Count: model.Count, Version: model.Version, MinReadyMs: model.MinReadySeconds * 1000,
+			Claim: &portwarden.Claim{
+				Ports: []portwarden.PortRequest{{Name: "http", Count: 1}},
+				GPUs:  &portwarden.GPURequest{Count: 1, MemoryBytes: model.GPUMemoryMiB << 20},
+			},
+		})
+		if err != nil {
+			log.Print(err)
+		} else if !service.Progress.Complete {
+			log.Print(service.Progress.Summary)
+		}
+		for _, grant := range service.ToStart {
+			go launch(grant, model.Command)
+		}
+	}
+}
+
+func launch(grant portwarden.Allocation, command string) {
+	run := fmt.Sprintf("portwarden run %s --grant %d --ready /health --stop-delay 5s", grant.Name, grant.Token)
+	detached := fmt.Sprintf("setsid --fork %s -- %s </dev/null >>servers.log 2>&1", run, command)
+	shell := exec.Command("timeout", "20", "ssh", "-n", "--", grant.Worker, detached) // a login can hang
+	if grant.Address == "127.0.0.1" {
+		shell = exec.Command("sh", "-c", detached)
+	}
+	if output, err := shell.CombinedOutput(); err != nil {
+		log.Printf("cannot start %s: %v: %s", grant.Name, err, output)
+	}
+}
