@@ -15,7 +15,7 @@ use portwarden_grpc::startup::Server;
 use portwarden_identity::{Principal, Role, Scope, user_name};
 use portwarden_proto::methods::Method;
 use portwarden_server::{ClusterStart, NodeConfig, NodeId};
-use portwarden_storage::{DataDir, secure_dir};
+use portwarden_storage::{DataDir, Exposure, StoreError, secure_dir};
 use prost::Message;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
@@ -23,11 +23,13 @@ use tokio::time::{Instant, sleep};
 use crate::error::usage;
 use crate::node::{self, Plan};
 use crate::parse::HostPort;
+use crate::paths;
 use crate::settings::{LOOPBACK, PORTS, Settings};
 
 /// Time limit for the election of a leader. All nodes run in this process, so only a very busy
 /// machine delays it.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(300);
+const DEFAULT_DIR: &str = "portwarden-dev";
 /// The file in the data directory with the peer address of node 1 at the last start.
 const PEER_FILE: &str = "listen-peer";
 
@@ -45,9 +47,13 @@ impl Cluster {
     /// Starts a cluster that keeps its data and its ports, so that the next start continues with
     /// the same state. Returns once it has a leader.
     pub fn start(mut settings: Settings, nodes: u16) -> Starting {
-        settings.data_dir.get_or_insert("portwarden-dev".into());
-        settings.listen_http.get_or_insert(HostPort::new(LOOPBACK, PORTS[2]));
-        Box::pin(Cluster::start_nodes(settings, nodes))
+        Box::pin(async move {
+            if settings.data_dir.is_none() {
+                settings.data_dir = Some(default_dir(DEFAULT_DIR.as_ref(), paths::data_dir)?);
+            }
+            settings.listen_http.get_or_insert(HostPort::new(LOOPBACK, PORTS[2]));
+            Cluster::start_nodes(settings, nodes).await
+        })
     }
 
     /// Starts a cluster in a temporary directory. By default it uses free ports, so it can run
@@ -164,6 +170,22 @@ impl Cluster {
     }
 }
 
+/// Returns `local`, unless another account could replace that directory. The data is then beside
+/// that of `up`, for example if root starts `dev` in the home of a user.
+fn default_dir(
+    local: &Path,
+    dir_of_up: impl FnOnce() -> anyhow::Result<PathBuf>,
+) -> anyhow::Result<PathBuf> {
+    match secure_dir(local) {
+        Err(StoreError::Exposed {
+            exposure: Exposure::OtherOwner(_) | Exposure::Writable(_),
+            ..
+        }) => Ok(dir_of_up()?.with_file_name(DEFAULT_DIR)),
+        // The start of the nodes reports any other error.
+        _ => Ok(local.into()),
+    }
+}
+
 /// Fails if the nodes had other peer addresses at their last start. They would wait for ever,
 /// because a majority of the voters cannot move at once (decision 6).
 fn check_peer_address(file: &Path, address: &str) -> anyhow::Result<()> {
@@ -197,4 +219,26 @@ fn plan(settings: &Settings, id: u16) -> anyhow::Result<Plan> {
         );
     }
     Ok(plan)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::Permissions;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn default_directory_avoids_one_that_others_can_change() {
+        let current = tempfile::tempdir().unwrap();
+        let local = current.path().join(DEFAULT_DIR);
+        let chosen = || default_dir(&local, || Ok("/var/lib/portwarden".into())).unwrap();
+
+        fs::set_permissions(current.path(), Permissions::from_mode(0o777)).unwrap();
+        assert_eq!(chosen(), Path::new("/var/lib/portwarden-dev"));
+        assert!(!local.exists());
+
+        fs::set_permissions(current.path(), Permissions::from_mode(0o755)).unwrap();
+        assert_eq!(chosen(), local);
+    }
 }

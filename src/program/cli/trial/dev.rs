@@ -31,7 +31,8 @@ Examples:
 
 The first node has the ports of --listen, --listen-peer and --listen-http, and
 each further node has the next ones. Several nodes need the same --listen-peer
-at each start with the same data."
+at each start with the same data. If another user can change the current
+directory, the default is portwarden-dev beside the directory of `up`."
 )]
 pub struct Args {
     /// Number of nodes
