@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
@@ -46,6 +47,14 @@ def test_only_the_methods_of_the_console_are_passed_on(link: str) -> None:
         code, error = post(link, f"/portwarden.v1.{method}")
         assert (code, error["code"]) == (403, "permission_denied")
         assert "the console does not pass on" in error["message"]
+
+
+def test_watch_is_not_held_back_by_nginx(link: str) -> None:
+    url = urlsplit(link)
+    headers = {"Authorization": f"Bearer {url.fragment.removeprefix('secret=')}"}
+    with closing(HTTPConnection(url.netloc, timeout=90)) as connection:
+        connection.request("POST", "/portwarden.v1.Allocator/Watch", "{}", headers)
+        assert connection.getresponse().getheader("X-Accel-Buffering") == "no"
 
 
 def test_request_size_is_limited(link: str) -> None:

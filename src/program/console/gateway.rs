@@ -112,7 +112,10 @@ fn lines(watch: Watch) -> Response {
         line.push(b'\n');
         Some((Ok::<_, Infallible>(line), watch))
     });
-    ([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
+
+    // Without the second header, a default nginx holds the lines back until its buffer is full.
+    let headers = [("content-type", "application/x-ndjson"), ("x-accel-buffering", "no")];
+    (headers, Body::from_stream(lines)).into_response()
 }
 
 async fn next_update(watch: &mut Watch) -> Result<Vec<u8>, Status> {
