@@ -32,7 +32,7 @@ func (c *Client) List(ctx context.Context, filter Filter) ([]Allocation, error) 
 
 		allocations = append(allocations, page.Allocations...)
 		if page.NextPageToken == "" {
-			c.recordRevision(page.Revision)
+			c.recordRevision(*page.Revision)
 			return allocations, nil
 		}
 		request.PageToken = page.NextPageToken
@@ -63,7 +63,7 @@ func (c *Client) Ensure(ctx context.Context, claim Claim, options *GrantOptions)
 			return true, fmt.Errorf("%w: the response has neither an allocation nor a request", ErrOutcomeUnknown)
 		}
 
-		c.recordRevision(response.Revision)
+		c.recordRevision(*response.Revision)
 		ensured = response.Ensured
 
 		// A delayed copy of the request would be granted once the other allocation has ended.
@@ -95,7 +95,7 @@ func (c *Client) Allocate(ctx context.Context, claims []Claim, options *GrantOpt
 			return true, fmt.Errorf("%w: the response lacks the allocation of a claim", ErrOutcomeUnknown)
 		}
 
-		c.recordRevision(response.Revision)
+		c.recordRevision(*response.Revision)
 		allocations = response.Allocations
 		return false, nil
 	})
@@ -108,21 +108,21 @@ func (c *Client) Stop(ctx context.Context, request StopRequest) error {
 	if request.Token == 0 {
 		return invalid("the stop of %s needs the token of its allocation, or the ticket of its request", request.Name)
 	}
-	_, _, err := call[struct{}](ctx, c, "Allocator/Stop", fenced, request)
+	_, _, err := call[revised](ctx, c, "Allocator/Stop", fenced, request)
 	return err
 }
 
 // Confirm reports that the instance of an allocation runs. After [ErrStaleToken], its ports and
 // GPUs may belong to another instance. A handover needs neither Confirm nor Release.
 func (c *Client) Confirm(ctx context.Context, request ConfirmRequest) (Allocation, error) {
-	response, _, err := call[confirmResponse](ctx, c, "Allocator/Confirm", fenced, request)
+	response, _, err := call[allocationResponse](ctx, c, "Allocator/Confirm", fenced, request)
 	return response.Allocation, err
 }
 
 // Release ends an allocation. Call it after the instance has ended, or set [ReleaseRequest.MayRun].
 // The call succeeds if the allocation has already ended.
 func (c *Client) Release(ctx context.Context, request ReleaseRequest) error {
-	_, _, err := call[struct{}](ctx, c, "Allocator/Release", fenced, request)
+	_, _, err := call[revised](ctx, c, "Allocator/Release", fenced, request)
 	return err
 }
 
@@ -157,7 +157,7 @@ func (c *Client) requestGrant(ctx context.Context, claims []Claim, options *Gran
 	}
 
 	// The cluster never grants the expired uids, so new ones are safe.
-	revision, parseErr := strconv.ParseUint(refusal(err).Metadata["revision"], 10, 64)
+	revision, parseErr := strconv.ParseUint(refusal(err).Metadata[keyRevision], 10, 64)
 	if parseErr != nil {
 		return err
 	}
@@ -173,7 +173,7 @@ func withUIDs(claims []Claim, knownRevision uint64) []sentClaim {
 		if claim.Name == "" && claim.Slot != "" {
 			claim.Name = claim.Slot + "." + uid[:nameSuffixLength]
 		}
-		sent = append(sent, sentClaim{claim, uid, knownRevision})
+		sent = append(sent, sentClaim{claim.withDefaults(), uid, knownRevision})
 	}
 	return sent
 }
@@ -194,7 +194,7 @@ func (c *Client) knownRevision(ctx context.Context) (uint64, error) {
 		if err != nil {
 			return 0, err
 		}
-		c.recordRevision(page.Revision)
+		c.recordRevision(*page.Revision)
 	}
 	return c.revision.Load(), nil
 }

@@ -21,6 +21,8 @@ const (
 	// shortestAttempt is the time that a retry needs. If the deadline cut it short, it would turn
 	// "not done" into "outcome unknown".
 	shortestAttempt = 250 * time.Millisecond
+	// A node that has had less than shortestSilence for its response does not count as hanging.
+	shortestSilence = 50 * time.Millisecond
 )
 
 // effect decides what follows from an attempt with an unknown outcome.
@@ -97,47 +99,105 @@ func call[T any](ctx context.Context, c *Client, method string, effect effect, r
 	// Each endpoint keeps only its last error.
 	causes := make([]error, len(c.endpoints))
 	var last *failure
-	for index := c.preferred.Load(); ctx.Err() == nil; {
-		node := c.endpoints[index]
-		if response, last = attempt[T](ctx, c, node, method, body); last == nil {
+	for number := 0; c.waitForTurn(ctx, method); number++ {
+		index := c.preferred.Load()
+		var failed *failure
+		response, failed = attempt[T](ctx, c, index, method, body, c.shares(effect, number))
+		<-c.inFlight[laneOf(method)]
+		if failed == nil {
 			return response, inDoubt, nil
 		}
 
-		causes[index] = fmt.Errorf("%s: %w", node.name, last.cause)
+		last = failed
+		causes[index] = fmt.Errorf("%s: %w", c.endpoints[index].name, last.cause)
 		last.status.hasToken = effect == fenced
 		inDoubt = inDoubt || (last.outcome == unknown && effect != read)
-		if last.outcome == refused {
-			break
-		}
 
-		// Later calls avoid this node too, even if their deadlines allow only one attempt.
-		next := (index + 1) % int64(len(c.endpoints))
-		c.preferred.CompareAndSwap(index, next)
-		index = next
-
-		if (inDoubt && effect == once) || !waitToRetry(ctx, last.retryDelay) {
+		isRoundOver := (number+1)%len(c.endpoints) == 0
+		if last.outcome == refused || (inDoubt && effect == once) || !waitToRetry(ctx, last.status.RetryAfter, isRoundOver) {
 			break
 		}
 	}
 	return response, inDoubt, callError(last, inDoubt, errors.Join(append(causes, ctx.Err())...))
 }
 
-func attempt[T any](ctx context.Context, c *Client, node *endpoint, method string, body []byte) (T, *failure) {
+// waitForTurn takes a place among the requests in flight, and returns false if the context ends first.
+func (c *Client) waitForTurn(ctx context.Context, method string) bool {
+	if ctx.Err() != nil {
+		return false
+	}
+	select {
+	case c.inFlight[laneOf(method)] <- struct{}{}:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// shares returns the number of attempts that divide the remaining time, because a node can hang
+// without closing its connections. With three endpoints and 2 s, the first attempt gets 0.67 s.
+func (c *Client) shares(effect effect, earlierAttempts int) int {
+	if effect == once {
+		return 1
+	}
+	// A new connection to the only endpoint may reach another node.
+	if len(c.endpoints) == 1 && earlierAttempts == 0 && !c.endpoints[0].isSocket() {
+		return 2
+	}
+	return len(c.endpoints) - earlierAttempts%len(c.endpoints)
+}
+
+// attempt sends the request to one endpoint. If that fails, this and all later calls avoid the node.
+func attempt[T any](ctx context.Context, c *Client, index int64, method string, body []byte, shares int) (T, *failure) {
+	deadline, _ := ctx.Deadline()
+	left := time.Until(deadline)
+	attemptCtx, cancel := context.WithTimeout(ctx, min(max(left/time.Duration(shares), shortestAttempt), attemptTimeout))
+	defer cancel()
+
+	pool := c.endpoints[index].connections()
+	response, failed := decode[T](c.post(attemptCtx, pool, method, body))
+	isCutShort := errors.Is(ctx.Err(), context.Canceled) || left < shortestSilence
+	if failed == nil || failed.outcome == refused || isCutShort {
+		return response, failed
+	}
+
+	c.preferred.CompareAndSwap(index, (index+1)%int64(len(c.endpoints)))
+	// A node that requests a pause is only busy, and new connections would add to its load.
+	if failed.status.RetryAfter == 0 {
+		c.endpoints[index].recordFailure(pool)
+	}
+	return response, failed
+}
+
+// checked is a response that can be valid JSON, and still not be that of a current node.
+type checked interface {
+	check() error
+}
+
+func decode[T any](text []byte, failed *failure) (T, *failure) {
 	var response, none T
-	text, failed := c.post(ctx, node, method, body)
 	if failed != nil {
 		return none, failed
 	}
-	if err := json.Unmarshal(text, &response); err != nil {
+
+	err := json.Unmarshal(text, &response)
+	if response, ok := any(response).(checked); ok && err == nil {
+		err = response.check()
+	}
+	if err != nil {
 		return none, &failure{outcome: unknown, cause: fmt.Errorf("cannot use the response: %w", err)}
 	}
 	return response, nil
 }
 
-// waitToRetry pauses before the next attempt, and returns false if there is no time for one.
-func waitToRetry(ctx context.Context, requested time.Duration) bool {
-	// The random part keeps the retries of many clients apart.
-	pause := cmp.Or(requested, retryDelay) + rand.N(retryDelay)
+// waitToRetry pauses before the next attempt, and returns false if there is no time for one. Within a
+// round over the endpoints, it pauses only on request.
+func waitToRetry(ctx context.Context, requested time.Duration, isRoundOver bool) bool {
+	var pause time.Duration
+	if requested > 0 || isRoundOver {
+		// The random part keeps the retries of many clients apart.
+		pause = cmp.Or(requested, retryDelay) + rand.N(retryDelay)
+	}
 	if deadline, _ := ctx.Deadline(); time.Until(deadline) < pause+shortestAttempt {
 		return false
 	}

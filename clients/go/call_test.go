@@ -24,7 +24,7 @@ import (
 const (
 	facts   = `"state": "STARTING", "fillsSlot": true, "discovery": "HIDDEN"`
 	granted = `{"allocations": [{"name": "web", "token": "7", ` + facts + `}], "revision": "7"}`
-	found   = `{"allocation": {"name": "other", ` + facts + `}, "created": false}`
+	found   = `{"allocation": {"name": "other", ` + facts + `}, "created": false, "revision": "7"}`
 	// lost closes the connection without a response.
 	lost = "lost"
 )
@@ -40,7 +40,7 @@ func problem(code, reason, metadata string) string {
 		"debug": {"domain": "portwarden", "reason": %q, "metadata": {%s}}}]}`, code, reason, metadata)
 }
 
-// script is a node that sends the given responses in turn, and `{}` after them.
+// script is a node that sends the given responses in turn, and an empty success after them.
 type script struct {
 	mutex     sync.Mutex
 	responses []string
@@ -59,7 +59,7 @@ func (s *script) ServeHTTP(response http.ResponseWriter, request *http.Request) 
 	method := strings.TrimPrefix(request.URL.Path, "/portwarden.v1.")
 	s.requests = append(s.requests, received{method, string(body), request.Header.Get("Authorization")})
 
-	next := "{}"
+	next := `{"revision": "7"}`
 	if len(s.responses) > 0 {
 		next, s.responses = s.responses[0], s.responses[1:]
 	}
@@ -126,7 +126,8 @@ func TestOutcomeOfAllocate(t *testing.T) {
 		"invalid after a loss":         {[]string{lost, problem("invalid_argument", "", "")}, ErrInvalid},
 		"closing ports":                {[]string{problem("unavailable", "PORTS_CLOSING", ""), granted}, nil},
 		"kept port":                    {[]string{problem("unavailable", "PORTS_CLOSING", `"kept_for": "db"`)}, ErrNoCapacity},
-		"empty response":               {[]string{"{}"}, ErrOutcomeUnknown},
+		"empty response":               {[]string{`{"revision": "7"}`}, ErrOutcomeUnknown},
+		"refusal after other JSON":     {[]string{"{}", full}, ErrOutcomeUnknown},
 	} {
 		t.Run(name, func(t *testing.T) {
 			client, node := connect(t, Config{}, test.responses...)
@@ -181,16 +182,34 @@ func TestEnsureThatFindsARivalWithdrawsOnlyAfterALoss(t *testing.T) {
 }
 
 func TestAbsentFactIsAnError(t *testing.T) {
-	var allocation Allocation
-	text := `{"name": "web", "state": "ACTIVE", "discovery": "LISTED"}`
-	if err := json.Unmarshal([]byte(text), &allocation); !errors.Is(err, ErrOldNode) {
-		t.Errorf("got %v for %+v", err, allocation)
+	_, failed := decode[listResponse]([]byte(`{"allocations": [{"name": "web"}], "revision": "7"}`), nil)
+	if failed == nil || !errors.Is(failed.cause, ErrOldNode) {
+		t.Errorf("got %+v", failed)
+	}
+}
+
+func TestStructThatEmbedsAnAllocationKeepsItsFields(t *testing.T) {
+	var server struct {
+		Allocation
+		Model string
+	}
+	check(t, json.Unmarshal([]byte(`{"name": "web", "model": "qwen", `+facts+`}`), &server))
+	if server.Name != "web" || server.Model != "qwen" {
+		t.Errorf("got %+v", server)
+	}
+}
+
+func TestDefaultsDoNotChangeTheClaimOfTheCaller(t *testing.T) {
+	claim := Claim{Ports: []PortRequest{{}}, GPUs: &GPURequest{}}
+	sent := claim.withDefaults()
+	if sent.Ports[0].Count != 1 || sent.GPUs.Count != 1 || claim.Ports[0].Count != 0 || claim.GPUs.Exclusive {
+		t.Errorf("%+v has become %+v", claim, sent)
 	}
 }
 
 func TestListingStartsAgainIfAPageHasExpired(t *testing.T) {
 	page := func(name, next string) string {
-		return fmt.Sprintf(`{"allocations": [{"name": %q, %s}], "nextPageToken": %q}`, name, facts, next)
+		return fmt.Sprintf(`{"allocations": [{"name": %q, %s}], "nextPageToken": %q, "revision": "7"}`, name, facts, next)
 	}
 	client, node := connect(t, Config{}, page("old", "1"), problem("aborted", "PAGE_EXPIRED", ""), page("a", "2"), page("b", ""))
 	all, err := client.List(background, Filter{})

@@ -33,7 +33,8 @@ const (
 
 // Config has the settings of a [Client]. The zero value reads them from the environment.
 type Config struct {
-	// Endpoints lists all nodes as "host:port", or the socket of `portwarden up` as "unix:PATH".
+	// Endpoints lists all nodes as "host:port" or "http(s)://host:port", or the socket of
+	// `portwarden up` as "unix:PATH". One load balancer or DNS name for all nodes works too.
 	//
 	// If it is empty, the client reads PORTWARDEN_ENDPOINTS. Only then does it also take missing
 	// credentials from PORTWARDEN_CA, PORTWARDEN_CERT, PORTWARDEN_KEY and PORTWARDEN_TOKEN_FILE, so
@@ -62,6 +63,8 @@ type Client struct {
 	endpoints []*endpoint
 	// preferred is the index of the endpoint at which the next call begins.
 	preferred atomic.Int64
+	// inFlight has an item for each request in flight, by lane.
+	inFlight  [laneCount]chan struct{}
 	timeout   time.Duration
 	tokenFile string
 	replaced  *replacedClusters
@@ -99,6 +102,9 @@ func New(config Config) (*Client, error) {
 		tokenFile: config.TokenFile,
 		replaced:  replaced,
 	}
+	for lane, limit := range requestsMax {
+		client.inFlight[lane] = make(chan struct{}, limit)
+	}
 	client.background, client.stopBackground = context.WithCancel(context.Background())
 	return client, nil
 }
@@ -115,7 +121,7 @@ func (c *Client) Close() error {
 	err := c.finishWithdrawals(ctx, c.withdrawals.all())
 
 	for _, endpoint := range c.endpoints {
-		endpoint.transport.CloseIdleConnections()
+		endpoint.close()
 	}
 	return err
 }
@@ -139,8 +145,9 @@ func (config Config) withEnvironment() Config {
 	if _, err := os.Stat(systemSocket); err == nil && !config.usesTLS() {
 		fallback = unixScheme + systemSocket
 	}
-	for _, name := range strings.Split(cmp.Or(os.Getenv("PORTWARDEN_ENDPOINTS"), fallback), ",") {
-		config.Endpoints = append(config.Endpoints, strings.TrimSpace(name))
+	config.Endpoints = withoutBlanks(strings.Split(os.Getenv("PORTWARDEN_ENDPOINTS"), ","))
+	if len(config.Endpoints) == 0 {
+		config.Endpoints = []string{fallback}
 	}
 	return config
 }

@@ -27,14 +27,25 @@ var (
 	// ErrNameTaken means that another request has the name or the slot.
 	ErrNameTaken = errors.New("portwarden: name taken")
 	// ErrStaleToken means that the allocation has ended, or has another holder. Stop its instance,
-	// unless the reason is TAKEN_OVER.
+	// unless the error also matches [ErrTakenOver].
 	ErrStaleToken = errors.New("portwarden: stale fencing token")
+	// ErrTakenOver means that another holder is responsible for the instance now. Leave it running.
+	ErrTakenOver = errors.New("portwarden: taken over")
+	// ErrWorkerNotReady means that the named worker accepts no new allocations now.
+	ErrWorkerNotReady = errors.New("portwarden: worker not ready")
 	// ErrNotFound means that an allocation, a worker or a lease does not exist.
 	ErrNotFound = errors.New("portwarden: not found")
 	// ErrDenied means that the credentials are missing, or do not allow the request.
 	ErrDenied = errors.New("portwarden: permission denied")
 	// ErrInvalid means that a field of the request is outside its limits.
 	ErrInvalid = errors.New("portwarden: invalid request")
+)
+
+// These keys of [Error.Metadata] are the ones that the client reads.
+const (
+	keyKeptFor         = "kept_for"
+	keyReplacedCluster = "replaced_cluster"
+	keyRevision        = "revision"
 )
 
 // Error is a refusal by the cluster. The request has changed nothing.
@@ -50,6 +61,8 @@ type Error struct {
 	Metadata map[string]string
 	// Preconditions lists the failed ones, such as "WORKER_NOT_READY".
 	Preconditions []string
+	// RetryAfter is the time after which the same request may succeed, or 0 if that is unknown.
+	RetryAfter time.Duration
 
 	// resourceType is the kind of the object that is missing or taken.
 	resourceType string
@@ -70,13 +83,17 @@ func (e *Error) Is(kind error) bool {
 		return e.Reason == "NAME_TAKEN"
 	case ErrStaleToken:
 		hasEnded := e.hasToken && e.Code == "not_found" && e.resourceType == "allocation"
-		return hasEnded || slices.Contains(e.Preconditions, "TOKEN")
+		return hasEnded || slices.Contains(e.Preconditions, "TOKEN") || e.Reason == "UID_EXPIRED"
+	case ErrTakenOver:
+		return e.Reason == "TAKEN_OVER"
+	case ErrWorkerNotReady:
+		return slices.Contains(e.Preconditions, "WORKER_NOT_READY")
 	case ErrNotFound:
 		return e.Code == "not_found"
 	case ErrDenied:
 		return e.Code == "permission_denied" || e.Code == "unauthenticated"
 	case ErrInvalid:
-		return e.Code == "invalid_argument"
+		return e.Code == "invalid_argument" || (e.Code == "out_of_range" && e.Reason == "")
 	}
 	return false
 }
@@ -116,8 +133,6 @@ type failure struct {
 	cause   error
 	// status is the error that the node has sent, if any.
 	status Error
-	// retryDelay is the pause that the node has requested, if any.
-	retryDelay time.Duration
 }
 
 // classify reads an error response, by the table of docs/guides/grpc.md.
@@ -133,12 +148,12 @@ func classify(httpStatus int, body []byte) *failure {
 			}
 		}
 	}
-	if json.Unmarshal(body, &response) != nil || response.Code == "" {
+	// A node always sends the list of details, even if it is empty.
+	if json.Unmarshal(body, &response) != nil || response.Code == "" || response.Details == nil {
 		return &failure{outcome: unknown, cause: fmt.Errorf("HTTP status %d without an error of a node", httpStatus)}
 	}
 
 	status := Error{Code: response.Code, Message: response.Message}
-	var retryDelay time.Duration
 	for _, detail := range response.Details {
 		switch detail.Type {
 		case "google.rpc.ErrorInfo":
@@ -147,7 +162,7 @@ func classify(httpStatus int, body []byte) *failure {
 			}
 		case "google.rpc.RetryInfo":
 			// A malformed delay counts as none.
-			retryDelay, _ = time.ParseDuration(detail.Debug.RetryDelay)
+			status.RetryAfter, _ = time.ParseDuration(detail.Debug.RetryDelay)
 		case "google.rpc.ResourceInfo":
 			status.resourceType = detail.Debug.ResourceType
 		case "google.rpc.PreconditionFailure":
@@ -161,7 +176,7 @@ func classify(httpStatus int, body []byte) *failure {
 	if status.Code == "unimplemented" {
 		cause = fmt.Errorf("%w; upgrade all nodes that are older than this client", cause)
 	}
-	return &failure{outcomeOf(status), cause, status, retryDelay}
+	return &failure{outcomeOf(status), cause, status}
 }
 
 func outcomeOf(status Error) outcome {
@@ -169,7 +184,7 @@ func outcomeOf(status Error) outcome {
 	case "NOT_READY", "NOT_LEADER", "NOT_EXECUTED", "OVERLOADED":
 		return notDone
 	case "PORTS_CLOSING":
-		if status.Metadata["kept_for"] == "" {
+		if status.Metadata[keyKeptFor] == "" {
 			return notDone
 		}
 		return refused
@@ -180,9 +195,13 @@ func outcomeOf(status Error) outcome {
 	switch status.Code {
 	case "unimplemented":
 		return notDone
-	case "invalid_argument", "not_found", "already_exists", "failed_precondition", "out_of_range",
-		"permission_denied", "unauthenticated":
+	case "invalid_argument", "failed_precondition", "out_of_range", "permission_denied", "unauthenticated":
 		return refused
+	case "not_found", "already_exists":
+		// A node names the object. A gateway that has no route does not.
+		if status.resourceType != "" || status.Reason != "" {
+			return refused
+		}
 	}
 	// A proxy can send any other code after the node has made the change.
 	return unknown

@@ -22,7 +22,7 @@ func ExampleClient_Allocate() {
 	}
 	defer pw.Close()
 
-	claim := portwarden.Claim{Name: "web", Ports: []portwarden.PortRequest{{Name: "http", Count: 1}}}
+	claim := portwarden.Claim{Name: "web", Ports: []portwarden.PortRequest{{Name: "http"}}}
 	granted, err := pw.Allocate(ctx, []portwarden.Claim{claim}, nil)
 	if err != nil {
 		log.Fatal(err)
@@ -61,7 +61,7 @@ func ExampleClient_Ensure() {
 	}
 	defer lease.Revoke(ctx)
 
-	claim := portwarden.Claim{Holder: portwarden.Handover(), GPUs: &portwarden.GPURequest{Count: 1, Exclusive: true}}
+	claim := portwarden.Claim{Holder: portwarden.Handover(), GPUs: &portwarden.GPURequest{Count: 1}}
 	for _, claim.Slot = range []string{"llm-0", "llm-1"} {
 		ensured, err := pw.Ensure(ctx, claim, &portwarden.GrantOptions{WaitLease: lease.ID})
 		if err != nil {

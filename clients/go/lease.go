@@ -21,6 +21,7 @@ type Lease struct {
 	ID uint64
 
 	client *Client
+	ttl    time.Duration
 	// validUntil counts from the moment at which the last acknowledged request was sent. The cluster
 	// starts to count later, so the lease does not end earlier.
 	validUntil atomic.Pointer[time.Time]
@@ -39,21 +40,21 @@ func (c *Client) NewLease(ctx context.Context, ttl time.Duration) (*Lease, error
 		return nil, err
 	}
 
-	lease := &Lease{ID: response.Lease.ID, client: c}
-	lease.held, lease.end = context.WithCancelCause(c.background)
 	ttl = time.Duration(response.Lease.TTLMs) * time.Millisecond
+	lease := &Lease{ID: response.Lease.ID, client: c, ttl: ttl}
+	lease.held, lease.end = context.WithCancelCause(c.background)
 
 	// The call may have taken most of the TTL, for example during an election.
 	if time.Since(sentAt) > ttl/renewalsPerTTL {
-		sentAt, err = lease.waitForRenewal(ctx, ttl, time.Now().Add(c.timeout))
+		sentAt, err = lease.waitForRenewal(ctx, time.Now().Add(c.timeout))
 		if err != nil {
 			lease.end(err)
 			return nil, fmt.Errorf("%w: %w", ErrUnavailable, err)
 		}
 	}
 
-	lease.extend(sentAt, ttl)
-	go lease.keepAlive(sentAt, ttl)
+	lease.extend(sentAt)
+	go lease.keepAlive(sentAt)
 	return lease, nil
 }
 
@@ -61,6 +62,7 @@ func (c *Client) NewLease(ctx context.Context, ttl time.Duration) (*Lease, error
 // renewal has succeeded in time. That is final, so create a new lease then.
 //
 // On a worker without an agent, the cluster may now grant the ports and GPUs of the lease again.
+// An allocation can also end while its lease lives on: see [Lease.WaitForLoss].
 func (l *Lease) Lost() <-chan struct{} {
 	return l.held.Done()
 }
@@ -80,38 +82,34 @@ func (l *Lease) Err() error {
 // Revoke ends the lease at once. If the call fails, the lease expires after its time to live.
 func (l *Lease) Revoke(ctx context.Context) error {
 	l.end(errors.New("it was revoked"))
-	_, _, err := call[struct{}](ctx, l.client, "Leases/Revoke", idempotent, revokeRequest{l.ID})
+	_, _, err := call[revised](ctx, l.client, "Leases/Revoke", idempotent, revokeRequest{l.ID})
 	return err
 }
 
-func (l *Lease) extend(renewedAt time.Time, ttl time.Duration) {
-	validUntil := renewedAt.Add(ttl)
+func (l *Lease) extend(renewedAt time.Time) {
+	validUntil := renewedAt.Add(l.ttl)
 	l.validUntil.Store(&validUntil)
 }
 
-func (l *Lease) keepAlive(renewedAt time.Time, ttl time.Duration) {
-	for sleep(l.held, time.Until(renewedAt.Add(ttl/renewalsPerTTL))) {
+func (l *Lease) keepAlive(renewedAt time.Time) {
+	for sleep(l.held, time.Until(renewedAt.Add(l.ttl/renewalsPerTTL))) {
 		var err error
-		if renewedAt, err = l.waitForRenewal(l.held, ttl, renewedAt.Add(ttl)); err != nil {
+		if renewedAt, err = l.waitForRenewal(l.held, renewedAt.Add(l.ttl)); err != nil {
 			l.end(err)
 			return
 		}
-		l.extend(renewedAt, ttl)
+		l.extend(renewedAt)
 	}
 }
 
 // waitForRenewal retries until the deadline, and returns the start of the call that has succeeded.
-func (l *Lease) waitForRenewal(ctx context.Context, ttl time.Duration, deadline time.Time) (time.Time, error) {
+func (l *Lease) waitForRenewal(ctx context.Context, deadline time.Time) (time.Time, error) {
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 
 	for {
-		// A short call leaves time for another node if this one hangs.
-		callCtx, cancelCall := context.WithTimeout(ctx, ttl/renewalsPerTTL)
 		sentAt := time.Now()
-		response, _, err := call[keepAliveResponse](callCtx, l.client, "Leases/KeepAlive", read, keepAliveRequest{[]uint64{l.ID}})
-		cancelCall()
-
+		response, _, err := call[keepAliveResponse](ctx, l.client, "Leases/KeepAlive", read, keepAliveRequest{[]uint64{l.ID}})
 		if len(response.Renewals) == 1 {
 			if response.Renewals[0].TTLMs == 0 {
 				return time.Time{}, errors.New("the cluster has ended the lease")

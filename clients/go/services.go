@@ -2,6 +2,7 @@ package portwarden
 
 import (
 	"context"
+	"errors"
 	"net"
 	"slices"
 	"strconv"
@@ -16,6 +17,10 @@ import (
 // Without [ReconcileRequest.StopAll], a count of 0 or an empty version fails with [ErrInvalid]. So a
 // failed query of your database cannot stop a service.
 func (c *Client) Reconcile(ctx context.Context, request ReconcileRequest) (Service, error) {
+	if request.Claim != nil {
+		claim := request.Claim.withDefaults()
+		request.Claim = &claim
+	}
 	service, _, err := call[Service](ctx, c, "Allocator/Reconcile", idempotent, request)
 	return service, err
 }
@@ -49,6 +54,14 @@ type Service struct {
 	Servers  []Allocation `json:"servers"`
 	Progress Progress     `json:"progress"`
 	Revision uint64       `json:"revision,string"`
+}
+
+// check keeps the JSON of a gateway from passing for a service without servers.
+func (s Service) check() error {
+	if s.Servers == nil {
+		return errors.New("it has no list of servers, so it does not come from a node")
+	}
+	return nil
 }
 
 // Progress compares a service with the request of this caller.

@@ -4,8 +4,9 @@ package portwarden
 // the proto files, and docs/reference/api.md describes each field in full.
 
 import (
-	"encoding/json"
+	"errors"
 	"fmt"
+	"slices"
 )
 
 // Claim requests the resources of one instance, all on one worker.
@@ -38,6 +39,26 @@ type Claim struct {
 	Bound bool `json:"bound,omitempty"`
 	// ConfirmWithinMs is the time that the instance has for its start. The default is 10 minutes.
 	ConfirmWithinMs uint64 `json:"confirmWithinMs,string,omitempty"`
+}
+
+// withDefaults states the defaults of the other libraries, which the API itself does not have.
+func (c Claim) withDefaults() Claim {
+	c.Ports = slices.Clone(c.Ports)
+	for index, ports := range c.Ports {
+		if ports.Count == 0 && ports.Specific == 0 && ports.Contiguous == 0 {
+			c.Ports[index].Count = 1
+		}
+	}
+
+	if c.GPUs != nil {
+		gpus := *c.GPUs
+		if gpus.Count == 0 && len(gpus.Indexes) == 0 {
+			gpus.Count = 1
+		}
+		gpus.Exclusive = gpus.Exclusive || gpus.MemoryBytes == 0
+		c.GPUs = &gpus
+	}
+	return c
 }
 
 // Holder names the command of portwarden that supervises an instance.
@@ -74,7 +95,8 @@ type Exclusion struct {
 	GPUs   []uint32 `json:"gpus,omitempty"`
 }
 
-// PortRequest requests ports of one range. Set one of Count, Specific and Contiguous.
+// PortRequest requests ports of one range. Set at most one of Count, Specific and Contiguous. The
+// default is one port.
 type PortRequest struct {
 	// Name is returned in [Port.Name], such as "http".
 	Name string `json:"name,omitempty"`
@@ -85,13 +107,15 @@ type PortRequest struct {
 	Contiguous uint32 `json:"contiguous,omitempty"`
 }
 
-// GPURequest requests GPUs. Set either Count or Indexes, and either MemoryBytes or Exclusive.
+// GPURequest requests GPUs. Set at most one of Count and Indexes. The default is one GPU, so a
+// claim without GPUs needs nil.
 type GPURequest struct {
 	Count   uint32   `json:"count,omitempty"`
 	Indexes []uint32 `json:"indexes,omitempty"`
-	// MemoryBytes is the share of each GPU.
+	// MemoryBytes is the share of each GPU. Without it, the instance gets whole GPUs.
 	MemoryBytes uint64 `json:"memoryBytes,string,omitempty"`
-	Exclusive   bool   `json:"exclusive,omitempty"`
+	// Exclusive states that default.
+	Exclusive bool `json:"exclusive,omitempty"`
 
 	// Models lists the acceptable ones, such as "A100".
 	Models []string `json:"models,omitempty"`
@@ -152,27 +176,6 @@ type Allocation struct {
 	Unhealthy *Unhealthy `json:"unhealthy"`
 	// Stop is set once the instance was asked to end, or is shutting down.
 	Stop *StopMark `json:"stop"`
-}
-
-// UnmarshalJSON fails with [ErrOldNode] if a fact is absent, so that no caller takes it for false.
-func (a *Allocation) UnmarshalJSON(text []byte) error {
-	type fields Allocation // has no methods, which ends the recursion
-	if err := json.Unmarshal(text, (*fields)(a)); err != nil {
-		return err
-	}
-
-	var facts struct {
-		State     *State
-		FillsSlot *bool
-		Discovery *Discovery
-	}
-	if err := json.Unmarshal(text, &facts); err != nil {
-		return err
-	}
-	if facts.State == nil || facts.FillsSlot == nil || facts.Discovery == nil {
-		return fmt.Errorf("allocation %s lacks state, fillsSlot or discovery: %w", a.Name, ErrOldNode)
-	}
-	return nil
 }
 
 // MustEnd reports whether the instance was asked to end.
@@ -345,19 +348,57 @@ type allocateRequest struct {
 	*GrantOptions
 }
 
+// revised is a response with a revision, by which it differs from the JSON of a gateway.
+type revised struct {
+	Revision *uint64 `json:"revision,string"`
+}
+
+func (r revised) check() error {
+	if r.Revision == nil {
+		return errors.New("it has no revision, so it does not come from a node")
+	}
+	return nil
+}
+
+// checkWith also fails if an allocation lacks its facts, so that no caller takes them for false.
+func (r revised) checkWith(allocations ...Allocation) error {
+	for _, allocation := range allocations {
+		if allocation.Name != "" && allocation.State == "" {
+			return fmt.Errorf("allocation %s has no state: %w", allocation.Name, ErrOldNode)
+		}
+	}
+	return r.check()
+}
+
 type allocateResponse struct {
 	Allocations []Allocation `json:"allocations"`
-	Revision    uint64       `json:"revision,string"`
+	revised
 }
+
+func (r allocateResponse) check() error { return r.checkWith(r.Allocations...) }
 
 type ensureResponse struct {
 	Ensured
-	Revision uint64 `json:"revision,string"`
+	revised
 }
 
-type confirmResponse struct {
-	Allocation Allocation `json:"allocation"`
+func (r ensureResponse) check() error {
+	if r.Allocation == nil {
+		return r.checkWith()
+	}
+	return r.checkWith(*r.Allocation)
 }
+
+type getRequest struct {
+	Name string `json:"name"`
+}
+
+type allocationResponse struct {
+	Allocation Allocation `json:"allocation"`
+	revised
+}
+
+func (r allocationResponse) check() error { return r.checkWith(r.Allocation) }
 
 type listRequest struct {
 	Filter
@@ -368,8 +409,10 @@ type listRequest struct {
 type listResponse struct {
 	Allocations   []Allocation `json:"allocations"`
 	NextPageToken string       `json:"nextPageToken"`
-	Revision      uint64       `json:"revision,string"`
+	revised
 }
+
+func (r listResponse) check() error { return r.checkWith(r.Allocations...) }
 
 type cancelRequest struct {
 	Claims []claimID `json:"claims"`
@@ -386,6 +429,7 @@ type grantRequest struct {
 
 type grantResponse struct {
 	Lease leaseTerm `json:"lease"`
+	revised
 }
 
 type leaseTerm struct {

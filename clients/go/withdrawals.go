@@ -96,7 +96,7 @@ func (c *Client) finishWithdrawals(ctx context.Context, pending []*withdrawal) e
 		}
 
 		// A refusal is final, for example if the name belongs to another user.
-		_, _, err := call[struct{}](ctx, c, "Queue/Cancel", idempotent, request)
+		_, _, err := call[revised](ctx, c, "Queue/Cancel", idempotent, request)
 		if err != nil && refusal(err) == nil {
 			// The caller has not sent its own request yet, so its outcome is not unknown.
 			cause := fmt.Errorf("cannot withdraw the earlier request for %s: %v", request.Claims[0].Name, err)

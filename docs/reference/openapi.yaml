@@ -2570,6 +2570,10 @@ components:
           format: byte
           type: string
           description: An encoded google.rpc.Status with the details, as in the trailer `grpc-status-details-bin`.
+        summary:
+          allOf:
+          - $ref: '#/components/schemas/ErrorSummary'
+          description: The code and the details, for clients without protobuf. A node of 0.8.0 omits it.
     BatchRequest:
       type: object
       additionalProperties: false
@@ -3005,6 +3009,45 @@ components:
           allOf:
           - $ref: '#/components/schemas/WaitingRequest'
           description: The request that waits for the slot, without `position` and `reason`. Only a call with `wait_lease` can get it.
+    ErrorSummary:
+      type: object
+      description: The parts of an error by which a client decides. The file errors.proto describes them.
+      required:
+      - code
+      - reason
+      - metadata
+      - preconditions
+      - resourceType
+      - resourceName
+      - retryDelayMs
+      properties:
+        code:
+          type: string
+          description: The name of the code in lower case, such as "already_exists".
+        reason:
+          type: string
+          description: The reason of the ErrorInfo. Empty if there is none.
+        metadata:
+          additionalProperties:
+            type: string
+          type: object
+          description: The metadata of the ErrorInfo.
+        preconditions:
+          items:
+            type: string
+          type: array
+          description: The type of each violation in the PreconditionFailure.
+        resourceType:
+          type: string
+          description: The type of the object in the ResourceInfo, such as "allocation". Empty if there is none.
+        resourceName:
+          type: string
+          description: The name of that object.
+        retryDelayMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The delay in the RetryInfo. 0 if there is none.
     Exclusion:
       type: object
       description: A worker, or some of its GPUs, that a claim must not get.

@@ -1,29 +1,35 @@
 """Controls a driver: a small program that makes the calls of one client library.
 
-A driver gets two arguments: the endpoints, and a directory for the state of its client. It reads
-lines `TIMEOUT COMMAND ARGUMENT`, and prints one line for each. Times are in seconds.
+A driver has its endpoints and credentials in the usual variables. Its argument is a directory for
+the state of its client. It reads lines `TIMEOUT COMMAND ARGUMENT`, and prints one line for each.
+Times are in seconds.
 
 | command          | call                                    | result                           |
 |------------------|-----------------------------------------|----------------------------------|
-| `allocate NAME`  | allocates one port                      | `granted TOKEN`                  |
+| `allocate NAME`  | allocates one port of `gpu1`            | `granted TOKEN`                  |
+| `claim FIELD`    | allocates a claim with only that field  | `granted TOKEN`                  |
 | `ensure SLOT`    | fills a slot with one port              | `created TOKEN` or `found TOKEN` |
+| `confirm NAME`   | confirms the result of `allocate`       | `confirmed`                      |
 | `release NAME`   | releases the result of `allocate`       | `released`                       |
+| `burst COUNT`    | fills and frees that many slots at once | `done`                           |
 | `list`           | lists all allocations                   | `listed COUNT`                   |
 | `lease TTL`      | creates a lease, and keeps it alive     | `lease ID`                       |
-| `wait-for-loss`  | waits until that lease may have ended   | `lost`, or `held` at the timeout |
+| `hold TTL`       | allocates `web` on a lease of its own   | `granted TOKEN`                  |
+| `wait-for-loss`  | waits until that lease or hold is lost  | `lost`, or `held` at the timeout |
 | `watch REVISION` | watches the names that begin with `web` | `watching`                       |
 | `next`           | waits for the next event of that watch  | `TYPE REVISION`                  |
 
-A call that fails prints `refused`, `unavailable` or `unknown`, and then its message. SIGINT cancels
-the current call, which prints `cancelled`.
+A call that fails prints `unavailable`, `unknown`, or the kind of its refusal, such as `NameTaken`.
+Its message follows. SIGINT cancels the current call, which prints `cancelled`.
 """
 
 from __future__ import annotations
 
+import os
 import select
 import signal
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -36,10 +42,14 @@ class Result(NamedTuple):
 
 
 class Driver:
-    def __init__(self, program: Sequence[str], endpoints: Sequence[str], state: Path) -> None:
-        command = [*program, ",".join(endpoints), str(state)]
+    def __init__(self, program: Sequence[str], settings: Mapping[str, object], state: Path) -> None:
+        env = {name: text for name, text in os.environ.items() if "PORTWARDEN_" not in name}
+        env["PORTWARDEN_CLIENT_CONFIG"] = os.devnull
+        env.update({f"PORTWARDEN_{name.upper()}": str(value) for name, value in settings.items()})
+
         pipe = subprocess.PIPE
-        self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True)
+        command = [*program, str(state)]
+        self._process = subprocess.Popen(command, env=env, stdin=pipe, stdout=pipe, text=True)
 
     def close(self) -> None:
         self._process.kill()
@@ -56,7 +66,8 @@ class Driver:
         has_output, _, _ = select.select([self._process.stdout], [], [], 2 * READY_TIMEOUT)
         assert has_output, "the call does not return"
         line = self._process.stdout.readline()
-        assert line, f"the driver has exited with {self._process.wait()}"
+        if not line:
+            return Result("exited", str(self._process.wait()))
         return Result(*line.rstrip("\n").split(" ", 1))
 
     def cancel(self) -> None:

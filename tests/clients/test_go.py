@@ -7,7 +7,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from nodes import BINARY, running
+from conftest import certificate
+from nodes import running
 
 MODULE = Path(__file__).parents[2] / "clients/go"
 
@@ -22,10 +23,8 @@ def test_examples(tmp_path: Path, identity: str) -> None:
         if identity == "token":
             settings["PORTWARDEN_TOKEN_FILE"] = cluster.token_file
         else:
-            files = cluster.ca.parent
-            create = [BINARY, "certs", "client", "go", "--role=scheduler", f"--dir={files}"]
-            subprocess.run(create, check=True)
-            settings.update(PORTWARDEN_CERT=files / "go.crt", PORTWARDEN_KEY=files / "go.key")
+            files = certificate(cluster, "go")
+            settings.update(PORTWARDEN_CERT=files["cert"], PORTWARDEN_KEY=files["key"])
 
         command = ["go", "test", "-race", "-count=1", "-tags=cluster", "-run=Example", "."]
         subprocess.run(command, cwd=MODULE, env={**os.environ, **settings}, check=True)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import time
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from conftest import Connect
 from driver import Result
-from network import Relay, nginx, wait_for
-from nodes import Cluster
+from network import ErrorPage, Relay, nginx, wait_for
+from nodes import READY_TIMEOUT, Cluster
 from portwarden_client import Claim, Client
 
 SHORT_TIMEOUT = 3
@@ -76,7 +78,7 @@ def test_call_without_a_node_is_not_done(cluster: Cluster, connect: Connect) -> 
 def test_retry_returns_the_grant_of_a_lost_response(
     relay: Relay, connect: Connect, observer: Client, command: str, success: str
 ) -> None:
-    relay.break_once_at("10.0.0.7")
+    relay.break_at("10.0.0.7", once=True)
     result = connect([relay.address]).call(command, "web", timeout=20)
 
     assert relay.losses == 1
@@ -99,7 +101,7 @@ def test_retry_of_ensure_finds_the_grant_of_a_rival(
     assert client.call("ensure", "first").word == "created"
     rival = observer.allocate(Claim(slot="web", ports=1))
 
-    relay.break_once_at(rival.name)
+    relay.break_at(rival.name, once=True)
     assert client.call("ensure", "web") == Result("found", str(rival.token))
     assert relay.losses == 1
 
@@ -108,7 +110,7 @@ def test_retry_of_a_release_succeeds(relay: Relay, connect: Connect, observer: C
     client = connect([relay.address])
     assert client.call("allocate", "web").word == "granted"
 
-    relay.break_once_at("10.0.0.7")
+    relay.break_at("10.0.0.7", once=True)
     assert client.call("release", "web") == Result("released")
     assert (relay.losses, tokens(observer)) == (1, [])
 
@@ -168,6 +170,64 @@ def test_lease_is_lost_without_renewals(cluster: Cluster, connect: Connect) -> N
     cluster.pause(1)
     assert client.call("wait-for-loss") == Result("lost")
     assert time.monotonic() >= began + SHORT_TTL
+
+
+def test_calls_that_hang_leave_a_connection_for_renewals(
+    relay: Relay, connect: Connect, library: str, tmp_path: Path
+) -> None:
+    # Calls of gRPC share a connection. Behind nginx, the relay can stall them one by one, and they
+    # use up the 128 streams of that connection.
+    uses_grpc = library == "rust"
+    with nginx(tmp_path, relay, True) if uses_grpc else nullcontext(relay.address) as address:
+        client, ttl = connect([address]), 9
+        assert client.call("lease", ttl).word == "lease"
+
+        relay.swallow("10.0.0.7")
+        assert client.call("burst", 200, timeout=ttl + 1).word in ("unknown", "unavailable")
+        assert client.call("wait-for-loss", timeout=0.1) == Result("held")
+    assert uses_grpc or relay.peak_connections < 100
+
+
+# The end of an allocation whose lease lives on.
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_holder_notices_a_forced_release(
+    cluster: Cluster, connect: Connect, observer: Client, has_successor: bool
+) -> None:
+    holder, ttl = connect(cluster.endpoints), 12
+    assert holder.call("hold", ttl).word == "granted"
+
+    cluster.run("release", "web", "--force")
+    if has_successor:
+        observer.allocate(Claim("web", ports=1))
+    assert holder.call("wait-for-loss", timeout=ttl) == Result("lost")
+
+
+@pytest.mark.parametrize("ends_old_lease", [False, True])
+def test_takeover_is_no_loss_until_the_allocation_ends(
+    cluster: Cluster, connect: Connect, observer: Client, ends_old_lease: bool
+) -> None:
+    holder, ttl = connect(cluster.endpoints), 9
+    assert holder.call("hold", ttl).word == "granted"
+    old_lease = observer.get("web").lease
+
+    with observer.lease(READY_TIMEOUT) as lease:
+        taken = observer.take_over(observer.get("web"), lease.id, force=True)
+        if ends_old_lease:
+            cluster.run("lease", "revoke", str(old_lease))
+        assert holder.call("wait-for-loss", timeout=ttl + 1) == Result("held")
+
+        observer.release(taken)
+        assert holder.call("wait-for-loss", timeout=ttl) == Result("lost")
+
+
+def test_hold_is_lost_without_renewals(cluster: Cluster, connect: Connect) -> None:
+    holder = connect(cluster.endpoints)
+    assert holder.call("hold", SHORT_TTL).word == "granted"
+
+    cluster.pause(1)
+    assert holder.call("wait-for-loss") == Result("lost")
 
 
 # Watches.
@@ -238,16 +298,47 @@ def test_replaced_cluster_is_refused_at_the_address_of_its_successor(
 # A proxy in between.
 
 
-def test_error_of_a_proxy_is_no_refusal(
-    relay: Relay, connect: Connect, observer: Client, library: str, tmp_path: Path
-) -> None:
-    with nginx(tmp_path, relay, uses_grpc=library == "rust") as proxy:
-        # nginx responds with an error of its own, although the node has granted the claim.
-        relay.break_once_at("10.0.0.7")
-        result = connect([proxy]).call("ensure", "web")
+NEW_REASON = {"type": "google.rpc.ErrorInfo", "debug": {"domain": "portwarden", "reason": "NEW"}}
+ERROR_PAGES = [
+    None,
+    ErrorPage(504, '{"code": 504}'),
+    ErrorPage(200, '{"code": 504}'),
+    ErrorPage(200, grpc_status="5"),
+    ErrorPage(401),
+    ErrorPage(403, "<html>Forbidden</html>"),
+    ErrorPage(403, '{"code": "permission_denied", "message": "no"}'),
+    ErrorPage(404, '{"code": "not_found", "message": "no route", "details": []}'),
+    ErrorPage(409, json.dumps({"code": "aborted", "message": "no", "details": [NEW_REASON]})),
+    ErrorPage(500, '{"code": "internal", "message": "no", "details": ["timeout"]}'),
+]
 
-    assert relay.losses == 1
-    assert [result] == [Result("created", token) for token in tokens(observer)]
+
+def test_response_of_a_gateway_is_no_refusal(
+    relay: Relay, connect: Connect, library: str, tmp_path: Path
+) -> None:
+    results = {}
+    for number, page in enumerate(ERROR_PAGES):
+        with nginx(tmp_path, relay, library == "rust", page) as gateway:
+            # nginx sends a response of its own, although the node has granted the claim.
+            relay.break_at("10.0.0.7", once=True)
+            results[page] = connect([gateway]).call("ensure", f"web-{number}", timeout=20).word
+        assert relay.losses == number + 1 or results[page] != "created"
+
+    assert results == dict.fromkeys(ERROR_PAGES, "created")
+
+
+@pytest.mark.parametrize("page", [ErrorPage(504, '{"code": 504}'), ErrorPage(404)], ids=str)
+def test_grant_behind_a_failing_gateway_is_withdrawn(
+    relay: Relay, connect: Connect, observer: Client, library: str, tmp_path: Path, page: ErrorPage
+) -> None:
+    with nginx(tmp_path, relay, library == "rust", page) as gateway:
+        client = connect([gateway])
+        assert client.call("list") == Result("listed", "0")
+
+        relay.break_at("10.0.0.7")
+        assert client.call("allocate", "web", SHORT_TIMEOUT).word == "unknown"
+        wait_for(lambda: relay.losses, "the node grants the claim")
+        wait_for(lambda: not tokens(observer), "the grant is withdrawn")
 
 
 @with_watches

@@ -378,7 +378,7 @@ fn unary_answer(result: v1::BatchResult) -> Result<Response, Status> {
         Answer::Release(r) => Ok(Response::Release(r)),
         Answer::ReportConflict(r) => Ok(Response::ReportConflict(r)),
         Answer::Get(r) => Ok(Response::Get(r)),
-        Answer::Error(v1::BatchError { code, message, details }) => {
+        Answer::Error(v1::BatchError { code, message, details, .. }) => {
             Err(Status::with_details(code.into(), message, details.into()))
         }
     }

@@ -220,7 +220,8 @@ class Fake:
 
     def allocator_explain(self, request: Json) -> Answer:
         verdict = {"worker": "gpu1", "fits": True}
-        return 200, {"claims": [{"name": request["claims"][0]["name"], "workers": [verdict]}]}
+        claims = [{"name": request["claims"][0]["name"], "workers": [verdict]}]
+        return 200, {"claims": claims, "revision": str(self.revision)}
 
     def queue_await(self, request: Json) -> Answer:
         """The fake has no queue, so each request is granted or has ended."""
@@ -230,10 +231,10 @@ class Fake:
     def queue_cancel(self, request: Json) -> Answer:
         self.ended.update(claim["uid"] for claim in request["claims"])
         self.held = {name: one for name, one in self.held.items() if one["uid"] not in self.ended}
-        return 200, {}
+        return 200, {"revision": str(self.revision)}
 
     def queue_list(self, _: Json) -> Answer:
-        return 200, {}
+        return 200, {"revision": str(self.revision)}
 
     def workers_get(self, request: Json) -> Answer:
         return 200, {"worker": {"name": request["name"], "booted": str(int(self.has_agent))}}

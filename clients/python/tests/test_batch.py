@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import base64
+import itertools
 import os
 import time
 from collections.abc import Awaitable, Callable
@@ -14,10 +14,9 @@ import pytest
 from fake import LOST_REQUEST, LOST_RESPONSE, Answer, Fake, problem, reason
 
 from portwarden_client import Allocation, AsyncClient, Claim, NoCapacity, OutcomeUnknown, Ports
-from portwarden_client._transport.batch_errors import batch_problem
 from portwarden_client._transport.call import GET
 from portwarden_client._transport.http import AsyncConnection
-from portwarden_client._transport.status import classify
+from portwarden_client._transport.runtime import TURNS_MAX
 
 BATCH = "Allocator/Batch"
 
@@ -51,6 +50,11 @@ def start(pw: AsyncClient, names: str) -> list[asyncio.Task[Allocation]]:
 
 def allocate(node: Fake, names: str) -> Any:
     return run(node, lambda pw: asyncio.gather(*start(pw, names), return_exceptions=True))
+
+
+def old_error(code: int) -> dict[str, Any]:
+    """The result of a failed command at a node of 0.8.0, which has no `summary`."""
+    return {"error": {"code": code, "message": "no", "details": "GgU="}}
 
 
 def batch_sizes(node: Fake) -> list[int]:
@@ -142,8 +146,9 @@ def test_lost_batch_is_repeated_as_single_calls(node: Fake, lost: str) -> None:
         ((200, {"results": [{"allocate": {}}]}), OutcomeUnknown),
         ((200, {"results": [None, None]}), OutcomeUnknown),
         ((200, {"results": [{}, {"release": {}}]}), OutcomeUnknown),
-        ((200, {"results": [{"error": {"code": code}} for code in (14, 99)]}), OutcomeUnknown),
-        ((200, {"results": [{"error": {"code": 5, "details": "GgU="}}] * 2}), OutcomeUnknown),
+        ((200, {"results": [old_error(2), old_error(99)]}), OutcomeUnknown),
+        ((200, {"results": [old_error(8), old_error(14)]}), NoCapacity),
+        ((200, {"results": [{"error": {"code": 5, "summary": {}}}] * 2}), OutcomeUnknown),
         (reason("unavailable", "NOT_READY"), NoCapacity),
         (problem("invalid_argument"), NoCapacity),
         (problem("unimplemented"), NoCapacity),
@@ -231,14 +236,38 @@ def test_closing_the_client_ends_shared_calls(node: Fake) -> None:
     run(node, test)
 
 
-def test_retry_delay_of_a_command_is_decoded() -> None:
-    def field(number: int, value: bytes) -> bytes:
-        return bytes([number << 3 | 2, len(value)]) + value
+def test_error_of_a_command_needs_no_second_request(node: Fake) -> None:
+    summary: dict[str, Any] = {
+        "code": "unavailable",
+        "reason": "PORTS_CLOSING",
+        "metadata": {"kept_for": "db"},
+    }
+    summary |= {"preconditions": [], "resourceType": "", "retryDelayMs": "1050"}
+    result = {"error": {"code": 14, "message": "no", "summary": summary}}
+    node.answers[BATCH].append((200, {"results": [result] * 2}))
 
-    def detail(kind: bytes, value: bytes) -> bytes:
-        return field(3, field(1, b"type.googleapis.com/google.rpc." + kind) + field(2, value))
+    _, error, _ = allocate(node, "abc")
+    assert (type(error), error.retry_after, error.metadata) == (
+        NoCapacity,
+        1.05,
+        {"kept_for": "db"},
+    )
+    assert sorted(node.methods()) == ["Allocate", "Batch"]
 
-    status = detail(b"ErrorInfo", field(1, b"PORTS_CLOSING") + field(2, b"portwarden"))
-    status += detail(b"RetryInfo", field(1, bytes.fromhex("0801 1080e1eb17")))
-    error = classify(batch_problem({"code": 14, "details": base64.b64encode(status)}), False)
-    assert isinstance(error, NoCapacity) and error.retry_after == 1.05
+
+def test_calls_that_share_no_request_open_few_connections(
+    node: Fake, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    accepted = itertools.count()
+    monkeypatch.setattr(node.server, "verify_request", lambda one, _: next(accepted) >= 0)
+    monkeypatch.setattr("portwarden_client._transport.pool.IDLE_TIMEOUT", 600)
+    # After a refused batch, each of its calls is sent alone.
+    node.answers[BATCH].append(problem("permission_denied"))
+
+    async def test(pw: AsyncClient) -> None:
+        await pw.allocate(claim("a"))
+        await asyncio.gather(*(pw.get("a") for _ in range(100)))
+        await asyncio.gather(*(pw.workers() for _ in range(100)))
+
+    run(node, test)
+    assert next(accepted) < 2 * TURNS_MAX

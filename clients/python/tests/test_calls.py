@@ -224,7 +224,10 @@ def precondition(kind: str) -> Answer:
         (precondition("TOKEN"), StaleToken),
         (precondition("WORKER_NOT_READY"), WorkerNotReady),
         (precondition("VERSION"), Refused),
-        (problem("not_found"), NotFound),
+        (problem("not_found", ResourceInfo={"resourceType": "worker"}), NotFound),
+        (problem("not_found", "from a proxy"), OutcomeUnknown),
+        (reason("resource_exhausted", "OF_A_LATER_VERSION"), OutcomeUnknown),
+        (reason("failed_precondition", "OF_A_LATER_VERSION"), Refused),
         (problem("permission_denied"), PermissionDenied),
         (problem("unauthenticated"), PermissionDenied),
         (problem("invalid_argument"), InvalidRequest),
@@ -336,9 +339,10 @@ def test_invalid_endpoints_are_refused(endpoints: str) -> None:
         Client(endpoints)
 
 
-def test_access_token_needs_tls() -> None:
-    with pytest.raises(ValueError, match="https"):
-        Client("http://10.0.0.1:7601", token="pwt_a")
+def test_access_token_is_sent_only_with_tls(node: Fake) -> None:
+    with Client(node.url, token="pwt_a", timeout=1) as pw, pytest.raises(Unavailable):
+        pw.workers()
+    assert not node.headers
 
 
 def test_errors_survive_a_process_pool(node: Fake, pw: Client) -> None:

@@ -204,6 +204,22 @@ def test_watched_hold_replaces_each_ended_lease(node: Fake) -> None:
     assert not node.leases
 
 
+def test_takeover_after_the_end_of_the_lease_is_no_loss(node: Fake, pw: Client) -> None:
+    node.has_agent = True
+    with pw.hold(WEB, ttl=1) as held:
+        held.confirm(pid=os.getpid())
+        node.answers["Allocator/Confirm"].append(reason("failed_precondition", "TAKEN_OVER"))
+        node.leases.clear()
+        while node.answers["Allocator/Confirm"]:
+            assert not held.lost.wait(0.05)
+        node.held["web"].update(token="99", lease="98")
+        assert not held.lost.wait(2)
+
+        # With an agent, a forced release leaves the allocation until its GPUs are unused.
+        node.held["web"]["stop"] = {"cause": "FORCED"}
+        assert held.lost.wait(60)
+
+
 def test_child_process_leaves_the_hold_of_its_parent_alone(node: Fake, pw: Client) -> None:
     parent, failed = os.getpid(), 1
     try:

@@ -59,7 +59,7 @@ def test_name_means_the_allocation_of_the_unix_user_first(
     plain, own, _ = (pw.allocate(Claim(name, 1)) for name in ["web", "alice/web", "bob/web"])
 
     for expected in own, plain:
-        node.answers["Allocator/Stop"].append((200, {}))
+        node.answers["Allocator/Stop"].append((200, {"revision": "9"}))
         pw.stop("web")
         assert dict(node.requests)["Allocator/Stop"]["token"] == str(expected.token)
         pw.release(expected)

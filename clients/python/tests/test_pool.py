@@ -30,6 +30,10 @@ class Poster:
         work = self._transport.post(self.server, path, {}, lambda: b"{}", limit)
         return await (asyncio.to_thread(run, work) if self._is_blocking else work)
 
+    async def wait_for_turn(self, limit: float) -> Callable[[], None] | None:
+        work = self._transport.wait_for_turn(limit)
+        return await (asyncio.to_thread(run, work) if self._is_blocking else work)
+
     def run(self, test: Callable[[], Awaitable[None]]) -> None:
         async def main() -> None:
             try:
@@ -60,24 +64,18 @@ def accepted(node: Fake, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
-def test_request_over_the_limit_is_not_sent(
-    node: Fake, is_blocking: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(runtime, "REQUESTS_MAX", 1)
+def test_turn_is_passed_on(node: Fake, is_blocking: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runtime, "TURNS_MAX", 1)
     poster = Poster(node, is_blocking)
-    node.stalled_method = "List"
 
     async def test() -> None:
-        stalled = asyncio.create_task(poster.post())
-        assert await asyncio.to_thread(node.is_stalled.wait, 60)
-        with pytest.raises(NotSent, match="no connection in time"):
-            await poster.post(limit=0.01)
-        assert len(node.requests) == 1
-        # The request that fails passes its place on.
-        node.has_stopped.set()
-        failed, reply = await asyncio.gather(stalled, poster.post(), return_exceptions=True)
-        assert isinstance(failed, Broken)
-        assert reply == Reply(200, b"{}")
+        end_first = await poster.wait_for_turn(60)
+        second = asyncio.create_task(poster.wait_for_turn(60))
+        assert await poster.wait_for_turn(0.01) is None
+
+        assert end_first and not second.done()
+        end_first()
+        assert await second
 
     poster.run(test)
 
@@ -128,7 +126,7 @@ def test_next_address_of_a_name_is_tried(
     poster.server = Server(f"node.test:{port}")
 
     async def test() -> None:
-        assert await poster.post() == Reply(200, b"{}")
+        assert (await poster.post()).status == 200
 
     poster.run(test)
 

@@ -23,7 +23,7 @@ from portwarden_client._calls import leases, queue
 from portwarden_client._holding import hold, keeper
 
 JOB = Claim("job", ports=[Ports()])
-QUEUED: Answer = (200, {"waiting": {"names": ["job"]}})
+QUEUED: Answer = (200, {"waiting": {"names": ["job"]}, "revision": "1"})
 
 
 def sent(node: Fake, method: str) -> list[str]:
@@ -154,7 +154,7 @@ def test_hold_fails_if_its_lease_may_have_ended(
 
 def test_retry_does_not_return_a_grant_that_has_expired(node: Fake, pw: Client) -> None:
     lingering = {"name": "job", "phase": "LINGERING", "state": "UNKNOWN"}
-    expired = {"allocations": [lingering], "repeatedRequest": True}
+    expired = {"allocations": [lingering], "repeatedRequest": True, "revision": "1"}
     node.answers["Allocator/Allocate"].append((200, expired))
     with pytest.raises(RequestEnded):
         pw.allocate(JOB, wait=math.inf)

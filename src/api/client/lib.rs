@@ -44,6 +44,9 @@
 //! answers. If only another one does, the client retries the request there, if that is safe. A call
 //! that is not idempotent has a single attempt, which gets all the remaining time.
 //!
+//! An endpoint can also be a load balancer. After a failure, the client opens a new connection to
+//! it, which may reach another node.
+//!
 //! The client stays with the first cluster that responds. It moves only to a cluster that has
 //! replaced this one, or that has taken the addresses of all its members. The nodes of other
 //! clusters count as unavailable ([`ClientError::is_other_cluster`], [`ClientError::is_replaced`]).
@@ -108,14 +111,15 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use portwarden_dialer::coalesce::{channel_to, unix_channel};
+use portwarden_dialer::coalesce::unix_channel;
 pub use portwarden_dialer::error::{ConnectionError, TlsMismatch};
 pub use portwarden_dialer::tls::{ClientTls, TlsError};
 pub use portwarden_proto::v1::Policy;
-pub use portwarden_proto::{Reason, discover, v1};
+pub use portwarden_proto::{Reason, discover, error_keys, v1};
 use portwarden_util::guard;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
@@ -127,6 +131,7 @@ pub use self::calls::readiness::Readiness;
 pub use self::calls::replicas::Ensured;
 pub use self::calls::tokens::{TOKEN_PREFIX, TokenFile, TokenFileError, read_token};
 pub use self::error::endpoint_error::{Cause, EndpointError, EndpointErrors};
+pub use self::error::kind::ErrorKind;
 pub use self::error::{ClientError, Refused, Result};
 pub use self::holding::conflicts::{NoPortLeft, StartAttempt, StartError};
 pub use self::holding::hold::{Ending, Held};
@@ -134,6 +139,7 @@ pub use self::holding::keeper::{Clock, Holding, Keeper, LeaseStatus};
 pub use self::holding::waiter::{Progress, WaitError, Waiter};
 use self::members::affinity::Affinity;
 pub use self::members::bypass::Bypass;
+use self::members::connection::{Connection, Target};
 use self::members::endpoints::{Connect, Endpoints};
 use self::members::replaced::ReplacedClusters;
 pub use self::members::replaced::replaced_clusters_dir;
@@ -148,6 +154,10 @@ pub const UNIX_SCHEME: &str = "unix:";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of calls that have a request of their own in flight. Further ones wait for their
+/// turn. Otherwise a burst would time out as a whole, and take the streams that renewals need: a
+/// Unix account has 100 on a connection.
+const TURNS_MAX: usize = 32;
 
 /// Timeouts and intervals of a [`Client`]. The default is 10 s for a call, 3 s for one attempt.
 #[derive(Debug, Clone)]
@@ -176,7 +186,8 @@ pub struct Options {
     /// The file with the client's access token. It needs `tls` or a Unix socket, because others
     /// could read the token from an unencrypted TCP connection.
     pub token: Option<TokenFile>,
-    /// Lets concurrent calls share requests. Benchmarks turn it off to measure plain unary gRPC.
+    /// Lets concurrent calls share requests, and limits those that cannot. Benchmarks turn it off
+    /// to measure plain unary gRPC.
     pub combines_calls: bool,
 }
 
@@ -226,6 +237,8 @@ struct Shared {
     endpoints: Mutex<Arc<Endpoints>>,
     attempt_timeout: Duration,
     combines_calls: bool,
+    /// The permits of the calls that cannot share a request.
+    turns: Semaphore,
     rng: Mutex<StdRng>,
     request_ids: RequestIds,
     /// The newest revision in any response; 0 before the first response.
@@ -252,7 +265,8 @@ impl Client {
         !self.endpoint_list().affinity.replaced.ids().is_empty()
     }
 
-    /// Creates a client for endpoints of the form `host:port`, `http://host:port` or `unix:PATH`.
+    /// Creates a client for endpoints of the form `host:port`, `http(s)://host:port` or
+    /// `unix:PATH`. It ignores empty ones. [`Options::tls`] turns TLS on, whatever the schemes are.
     ///
     /// At the Unix socket of `portwarden up`, the client has the identity of its user, and needs no
     /// TLS. The socket finds a node itself, so such a client uses no other members.
@@ -264,30 +278,37 @@ impl Client {
     /// # Errors
     ///
     /// [`ClientError::Endpoint`] if the list is empty, has a malformed endpoint, or mixes a Unix
-    /// socket with TCP endpoints. An access token over TCP without TLS causes the same error.
+    /// socket with TCP endpoints. Without TLS, `https` or an access token over TCP causes the same
+    /// error.
     pub fn connect(endpoints: Vec<String>, options: Options) -> Result<Self> {
         let tls = options.tls.clone();
-        let is_local = endpoints.iter().any(|endpoint| endpoint.starts_with(UNIX_SCHEME));
+        let given = endpoints.iter().map(|endpoint| endpoint.trim());
+        let endpoints = given.filter(|endpoint| !endpoint.is_empty());
+        let is_local = endpoints.clone().any(|endpoint| endpoint.starts_with(UNIX_SCHEME));
         let connect = move |name: &str, address: Option<SocketAddr>| {
             let endpoint = Self::endpoint(name)?;
             match name.strip_prefix(UNIX_SCHEME) {
-                Some(path) => Ok(unix_channel(&endpoint, path.into())),
+                Some(path) => Ok(Connection::Fixed(unix_channel(&endpoint, path.into()))),
                 None if is_local => {
                     let why = "cannot be used together with a Unix socket".into();
                     Err(ClientError::Endpoint { endpoint: name.into(), why })
                 }
-                None => Ok(channel_to(&endpoint, address, tls.as_ref())),
+                None => Ok(Connection::to(Target { endpoint, address, tls: tls.clone() })),
             }
         };
 
-        let mut channels = Vec::with_capacity(endpoints.len());
+        let mut connections = Vec::new();
         for endpoint in endpoints {
-            let channel = connect(&endpoint, None)?;
-            channels.push((endpoint, channel));
+            let (scheme, name) = split_scheme(endpoint);
+            if scheme == "https" && options.tls.is_none() {
+                let why = "needs the certificate of the cluster's CA, because of https".into();
+                return Err(ClientError::Endpoint { endpoint: endpoint.into(), why });
+            }
+            connections.push((name.to_string(), connect(endpoint, None)?));
         }
 
         let finds_members = options.refresh_members_every < Duration::MAX;
-        Self::new(channels, options, finds_members.then(|| Box::new(connect) as Connect))
+        Self::new(connections, options, finds_members.then(|| Box::new(connect) as Connect))
     }
 
     /// Like [`Client::connect`], but over existing channels, and without looking for other members.
@@ -297,11 +318,12 @@ impl Client {
     ///
     /// [`ClientError::Endpoint`] if the list is empty, or for an access token over TCP without TLS.
     pub fn from_channels(endpoints: Vec<(String, Channel)>, options: Options) -> Result<Self> {
-        Self::new(endpoints, options, None)
+        let fixed = endpoints.into_iter().map(|(name, channel)| (name, Connection::Fixed(channel)));
+        Self::new(fixed.collect(), options, None)
     }
 
     fn new(
-        endpoints: Vec<(String, Channel)>,
+        endpoints: Vec<(String, Connection)>,
         options: Options,
         connect: Option<Connect>,
     ) -> Result<Self> {
@@ -339,6 +361,7 @@ impl Client {
             endpoints: Mutex::new(Arc::new(endpoints)),
             attempt_timeout: options.attempt_timeout,
             combines_calls: options.combines_calls,
+            turns: Semaphore::new(TURNS_MAX),
             rng: Mutex::new(rng),
             request_ids: RequestIds::new(options.seed),
             revision: AtomicU64::new(0),
@@ -364,7 +387,7 @@ impl Client {
         *guard(&self.shared.endpoints) = new;
     }
 
-    /// Parses `host:port`, `http://host:port` or `unix:PATH` and sets the timeouts of the
+    /// Parses `host:port`, `http(s)://host:port` or `unix:PATH` and sets the timeouts of the
     /// connection.
     ///
     /// # Errors
@@ -375,12 +398,12 @@ impl Client {
         let bad = |why: &str| ClientError::Endpoint { endpoint: endpoint.into(), why: why.into() };
         let (scheme, authority) = match endpoint.strip_prefix(UNIX_SCHEME) {
             // HTTP needs an authority, although the connection does not use it.
-            Some(path) if path.starts_with('/') => ("http", "localhost:80"),
+            Some(path) if path.starts_with('/') => ("http".into(), "localhost:80"),
             Some(_) => return Err(bad("must have an absolute path after unix:")),
-            None => endpoint.split_once("://").unwrap_or(("http", endpoint)),
+            None => split_scheme(endpoint),
         };
-        if scheme != "http" {
-            return Err(bad("must be host:port or http://host:port"));
+        if scheme != "http" && scheme != "https" {
+            return Err(bad("must be host:port or http(s)://host:port"));
         }
 
         let port = authority.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
@@ -389,7 +412,7 @@ impl Client {
         }
 
         let endpoint = Endpoint::from_shared(format!("http://{authority}"))
-            .map_err(|_| bad("must be host:port or http://host:port"))?;
+            .map_err(|_| bad("must be host:port or http(s)://host:port"))?;
         Ok(endpoint
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
@@ -414,5 +437,14 @@ impl Client {
     /// resolved. Other clients try again until the timeout, because the nodes may be starting.
     pub fn failing_fast(&self) -> Self {
         Client { fails_fast: true, ..self.clone() }
+    }
+}
+
+/// Returns the scheme of an endpoint in lower case, and its name, such as `host:port`.
+pub fn split_scheme(endpoint: &str) -> (String, &str) {
+    match endpoint.split_once("://") {
+        _ if endpoint.starts_with(UNIX_SCHEME) => ("unix".into(), endpoint),
+        Some((scheme, rest)) => (scheme.to_ascii_lowercase(), rest.trim_end_matches('/')),
+        None => ("http".into(), endpoint.trim_end_matches('/')),
     }
 }

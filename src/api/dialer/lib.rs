@@ -12,6 +12,7 @@
 
 pub mod coalesce;
 pub mod error;
+pub mod foreign;
 pub mod hosts;
 pub mod reloaded;
 pub mod tcp;

@@ -6,6 +6,7 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fmt, fs, io};
 
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -61,6 +62,8 @@ pub fn invalid(file: &Path, problem: impl fmt::Display) -> TlsError {
 pub struct ClientTls {
     connector: Arc<dyn Fn() -> TlsConnector + Send + Sync>,
     accepts: Option<Arc<ServerCheck>>,
+    /// The connector and its version, if they come from [`ClientTls::load`].
+    files: Option<Arc<Reloaded<(TlsConnector, u64)>>>,
 }
 
 /// Decides about the certificate of a server, after the usual checks.
@@ -75,7 +78,7 @@ impl fmt::Debug for ClientTls {
 impl ClientTls {
     /// Calls `connector` for each new connection.
     pub fn new(connector: impl Fn() -> TlsConnector + Send + Sync + 'static) -> ClientTls {
-        ClientTls { connector: Arc::new(connector), accepts: None }
+        ClientTls { connector: Arc::new(connector), accepts: None, files: None }
     }
 
     /// Reads the certificates of the CA, and the client's own certificate with its key.
@@ -85,12 +88,21 @@ impl ClientTls {
             files.extend([cert.clone(), key.clone()]);
         }
 
+        let versions = AtomicU64::new(0);
         let reloaded = Reloaded::new(files, move || {
             let roots = read_roots(&ca)?;
             let own = own.as_ref().map(|(cert, key)| read_own(cert, key)).transpose();
-            own.map(|own| connector(roots, own))
+            own.map(|own| (connector(roots, own), versions.fetch_add(1, Ordering::Relaxed)))
         })?;
-        Ok(ClientTls::new(move || reloaded.current()))
+        Ok(ClientTls {
+            files: Some(reloaded.clone()),
+            ..ClientTls::new(move || reloaded.current().0)
+        })
+    }
+
+    /// Returns a number that changes when new files come into use.
+    pub fn version(&self) -> u64 {
+        self.files.as_ref().map_or(0, |files| files.current().1)
     }
 
     /// Trusts only this CA, and shows no certificate.

@@ -6,6 +6,7 @@
 mod allocation;
 mod bytes_codec;
 mod discovery;
+pub mod error_keys;
 mod facts;
 mod foreign;
 mod history;
@@ -118,15 +119,10 @@ pub mod batch {
 /// The header with the id of the cluster that a request expects. Only that cluster and its
 /// successors serve the request.
 pub const CLUSTER_HEADER: &str = "portwarden-cluster";
-/// The key in the `ErrorInfo` with which another cluster refuses it. Its value is the id of that
-/// cluster.
-pub const CLUSTER_FACT: &str = "other_cluster";
 
 /// The header with the ids of replaced clusters, separated by commas. A cluster lists its
 /// predecessors in each response, and refuses a request that lists the cluster itself.
 pub const REPLACED_HEADER: &str = "portwarden-replaced";
-/// The key in the `ErrorInfo` of that refusal. Its value is the id of the cluster.
-pub const REPLACED_FACT: &str = "replaced_cluster";
 
 /// The domain of every `google.rpc.ErrorInfo` from portwarden.
 pub const DOMAIN: &str = "portwarden";

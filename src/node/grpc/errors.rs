@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_identity::is_user_name;
+use portwarden_proto::v1::ErrorSummary;
 use portwarden_proto::v1::name_taken::Difference as ApiDifference;
-use portwarden_proto::{CLUSTER_FACT, DOMAIN, Precondition, REPLACED_FACT, Reason};
+use portwarden_proto::{DOMAIN, Precondition, Reason, error_keys as keys, ms};
 use portwarden_server::membership::NotChanged;
 use portwarden_server::{CallError, Node, RETRY_AFTER};
 use portwarden_table::{
@@ -19,6 +20,8 @@ use portwarden_table::{
 };
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
+
+use crate::telemetry::code_name;
 
 /// The reason why a method returned no response.
 #[derive(Debug, thiserror::Error)]
@@ -115,7 +118,7 @@ pub fn refusal(refusal: Refusal) -> Status {
             details.set_error_info(
                 Reason::IdentityTaken,
                 DOMAIN,
-                metadata([("owner", owner.to_string())]),
+                metadata([(keys::OWNER, owner.to_string())]),
             );
             Status::with_error_details(Code::AlreadyExists, text, details)
         }
@@ -124,7 +127,7 @@ pub fn refusal(refusal: Refusal) -> Status {
             let subject = name.as_str();
             let mut details =
                 ErrorDetails::with_precondition_failure_violation(kind, subject, &text);
-            let facts = [("uid", uid.to_string()), ("revision", revision.to_string())];
+            let facts = [(keys::UID, uid.to_string()), (keys::REVISION, revision.to_string())];
             details.set_error_info(Reason::UidExpired, DOMAIN, metadata(facts));
             Status::with_error_details(Code::FailedPrecondition, text, details)
         }
@@ -132,8 +135,8 @@ pub fn refusal(refusal: Refusal) -> Status {
             let owner = rival.worker.as_str();
             let mut details = ErrorDetails::with_resource_info("address", address, owner, &text);
             let facts = [
-                ("owner", owner.to_string()),
-                ("ports", format!("{}-{}", rival.first, rival.last)),
+                (keys::OWNER, owner.to_string()),
+                (keys::PORTS, format!("{}-{}", rival.first, rival.last)),
             ];
             details.set_error_info(Reason::AddressTaken, DOMAIN, metadata(facts));
             Status::with_error_details(Code::AlreadyExists, text, details)
@@ -157,7 +160,7 @@ pub fn refusal(refusal: Refusal) -> Status {
         Refusal::Lingers { name, .. } => precondition(Precondition::Lingering, name.as_str()),
         Refusal::Collected { name } => precondition(Precondition::Collected, name.as_str()),
         Refusal::JobStopped { name } => {
-            let facts = metadata([("name", name.to_string())]);
+            let facts = metadata([(keys::NAME, name.to_string())]);
             let details = ErrorDetails::with_error_info(Reason::JobStopped, DOMAIN, facts);
             Status::with_error_details(Code::FailedPrecondition, text, details)
         }
@@ -179,41 +182,44 @@ pub fn refusal(refusal: Refusal) -> Status {
         Refusal::NothingFits { name, shortage } => nothing_fits(text, name, shortage),
         Refusal::NeverFits { name, shortage } => {
             let mut facts = shortage_facts(shortage);
-            facts.extend(metadata([("claim", name.to_string()), ("never_fits", "true".into())]));
+            facts.extend(metadata([
+                (keys::CLAIM, name.to_string()),
+                (keys::NEVER_FITS, "true".into()),
+            ]));
             capacity(text, facts)
         }
         Refusal::Reserved { name, request } => {
-            let reserved_for = ("reserved_for", request.name().to_string());
-            capacity(text, metadata([("claim", name.to_string()), reserved_for]))
+            let reserved_for = (keys::RESERVED_FOR, request.name().to_string());
+            capacity(text, metadata([(keys::CLAIM, name.to_string()), reserved_for]))
         }
         Refusal::ReservedForRestart { name, vacancy } => {
-            let reserved_for = ("reserved_for_slot", vacancy.slot().to_string());
-            capacity(text, metadata([("claim", name.to_string()), reserved_for]))
+            let reserved_for = (keys::RESERVED_FOR_SLOT, vacancy.slot().to_string());
+            capacity(text, metadata([(keys::CLAIM, name.to_string()), reserved_for]))
         }
         Refusal::PortsShared { name, rival, .. } => {
-            let shared_with = ("shared_with", rival.worker.to_string());
-            capacity(text, metadata([("claim", name.to_string()), shared_with]))
+            let shared_with = (keys::SHARED_WITH, rival.worker.to_string());
+            capacity(text, metadata([(keys::CLAIM, name.to_string()), shared_with]))
         }
         Refusal::OverQuota(excess) => {
-            capacity(text, metadata([("quota", excess.owner.to_string())]))
+            capacity(text, metadata([(keys::QUOTA, excess.owner.to_string())]))
         }
         Refusal::OwnerAtLimit { owner, what, limit } => {
             let facts = [
-                ("quota", owner.to_string()),
-                ("what", what.to_string()),
-                ("limit", limit.to_string()),
+                (keys::QUOTA, owner.to_string()),
+                (keys::WHAT, what.to_string()),
+                (keys::LIMIT, limit.to_string()),
             ];
             capacity(text, metadata(facts))
         }
         Refusal::NameWaits { name, request, difference } => {
             let mut facts = request_facts(name, request);
-            facts.insert("difference".into(), difference_fact(api_difference(*difference)));
+            facts.insert(keys::DIFFERENCE.into(), difference_fact(api_difference(*difference)));
             with_facts(Code::AlreadyExists, text, Reason::NameTaken, facts)
         }
         Refusal::SlotAwaited { request, .. } => {
             let mut facts = request_facts(request.name(), request);
-            facts.insert("name".into(), request.name().to_string());
-            facts.insert("difference".into(), difference_fact(ApiDifference::Occupant));
+            facts.insert(keys::NAME.into(), request.name().to_string());
+            facts.insert(keys::DIFFERENCE.into(), difference_fact(ApiDifference::Occupant));
             with_facts(Code::AlreadyExists, text, Reason::NameTaken, facts)
         }
         Refusal::Overloaded => overloaded(RETRY_AFTER),
@@ -228,24 +234,26 @@ pub fn refusal(refusal: Refusal) -> Status {
         Refusal::MachineTaken(name) => already_exists("machine", name.as_str()),
         Refusal::Bootstrapped => precondition(Precondition::Bootstrapped, "cluster"),
         Refusal::NeedsFeatureLevel { .. } => precondition(Precondition::FeatureLevel, "cluster"),
-        Refusal::LeaseFull { lease, limit } => {
-            capacity(text, metadata([("lease", lease.to_string()), ("limit", limit.to_string())]))
-        }
-        Refusal::TableFull { what, limit } => {
-            capacity(text, metadata([("what", what.to_string()), ("limit", limit.to_string())]))
-        }
+        Refusal::LeaseFull { lease, limit } => capacity(
+            text,
+            metadata([(keys::LEASE, lease.to_string()), (keys::LIMIT, limit.to_string())]),
+        ),
+        Refusal::TableFull { what, limit } => capacity(
+            text,
+            metadata([(keys::WHAT, what.to_string()), (keys::LIMIT, limit.to_string())]),
+        ),
     }
 }
 
 /// The status for a claim that cannot be placed at present.
 fn nothing_fits(text: String, name: &InstanceName, shortage: &Shortage) -> Status {
     let mut facts = shortage_facts(shortage);
-    facts.insert("claim".into(), name.to_string());
+    facts.insert(keys::CLAIM.into(), name.to_string());
     if let Shortage::OnWorker { lack: Lack::Port { taken, .. }, .. } = shortage
         && let PortUnavailable::Kept(holder) = taken
         && holder != name
     {
-        facts.insert("kept_for".into(), holder.to_string());
+        facts.insert(keys::KEPT_FOR.into(), holder.to_string());
     }
 
     if shortage.is_temporary() { ports_closing(text, facts) } else { capacity(text, facts) }
@@ -286,13 +294,13 @@ fn name_taken(text: &str, holder: &Allocation, difference: ApiDifference) -> Sta
         text,
     );
     let facts = metadata([
-        ("name", holder.name().to_string()),
-        ("worker", holder.worker.to_string()),
-        ("uid", holder.claim.uid.to_string()),
-        ("token", holder.token.to_string()),
-        ("version", holder.version.to_string()),
-        ("phase", holder.phase().name().to_string()),
-        ("difference", difference_fact(difference)),
+        (keys::NAME, holder.name().to_string()),
+        (keys::WORKER, holder.worker.to_string()),
+        (keys::UID, holder.claim.uid.to_string()),
+        (keys::TOKEN, holder.token.to_string()),
+        (keys::VERSION, holder.version.to_string()),
+        (keys::PHASE, holder.phase().name().to_string()),
+        (keys::DIFFERENCE, difference_fact(difference)),
     ]);
     details.set_error_info(Reason::NameTaken, DOMAIN, facts);
     Status::with_error_details(Code::AlreadyExists, text, details)
@@ -335,7 +343,7 @@ pub fn still_waiting(name: &InstanceName, request: &Request) -> Status {
 fn request_facts(name: &InstanceName, request: &Request) -> HashMap<String, String> {
     let claim = request.claims.iter().find(|claim| claim.name == *name);
     let uid = claim.map(|claim| claim.uid.to_string()).unwrap_or_default();
-    metadata([("uid", uid), ("ticket", request.arrived.to_string())])
+    metadata([(keys::UID, uid), (keys::TICKET, request.arrived.to_string())])
 }
 
 /// The metadata about an ended allocation: cause, worker, token, revision and time.
@@ -346,14 +354,14 @@ fn departure_facts(departed: &Tombstone) -> HashMap<String, String> {
         ReleaseReason::Reclaimed { cause, .. } => cause.name(),
     };
     let mut facts = metadata([
-        ("cause", cause.to_string()),
-        ("worker", departed.worker.to_string()),
-        ("token", departed.token.to_string()),
-        ("revision", departed.revision.to_string()),
-        ("at_ms", departed.at.0.to_string()),
+        (keys::CAUSE, cause.to_string()),
+        (keys::WORKER, departed.worker.to_string()),
+        (keys::TOKEN, departed.token.to_string()),
+        (keys::REVISION, departed.revision.to_string()),
+        (keys::AT_MS, departed.at.0.to_string()),
     ]);
     if let Some(by) = &departed.by {
-        facts.insert("by".into(), by.to_string());
+        facts.insert(keys::BY.into(), by.to_string());
     }
     facts
 }
@@ -381,17 +389,17 @@ fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
         Shortage::OnWorker { worker, lack } => lack_facts(worker, lack),
         Shortage::Unfinished { limit, found } => {
             let mut facts = shortage_facts(found);
-            facts.insert("search_limit".into(), limit.to_string());
+            facts.insert(keys::SEARCH_LIMIT.into(), limit.to_string());
             facts
         }
         Shortage::OnSelection { looked_at, candidates, not_ready, reasons, .. } => {
             let mut facts = metadata([
-                ("looked_at", looked_at.to_string()),
-                ("candidates", candidates.to_string()),
-                ("not_ready", not_ready.to_string()),
+                (keys::LOOKED_AT, looked_at.to_string()),
+                (keys::CANDIDATES, candidates.to_string()),
+                (keys::NOT_READY, not_ready.to_string()),
             ]);
             for (kind, count) in reasons.iter() {
-                facts.insert(format!("lacking_{}", kind.name()), count.to_string());
+                facts.insert(keys::lacking(kind.name()), count.to_string());
             }
             facts
         }
@@ -400,38 +408,38 @@ fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
 
 /// The metadata about the resource that one worker lacks.
 fn lack_facts(worker: &WorkerName, lack: &Lack) -> HashMap<String, String> {
-    let mut facts = metadata([("worker", worker.to_string())]);
+    let mut facts = metadata([(keys::WORKER, worker.to_string())]);
     if let holders @ [_, ..] = lack.holders() {
-        facts.insert("holders".into(), holders.iter().join(","));
+        facts.insert(keys::HOLDERS.into(), holders.iter().join(","));
     }
     let mut add = |key: &str, value: String| facts.insert(key.into(), value);
     if lack.is_permanent() {
-        add("never_fits", "true".into());
+        add(keys::NEVER_FITS, "true".into());
     }
 
     match lack {
         Lack::NoRanges | Lack::SameWorker | Lack::Excluded => {}
         Lack::NoRange(range) => {
-            add("range", range.to_string());
+            add(keys::RANGE, range.to_string());
         }
         Lack::Port { port, .. } => {
-            add("port", port.to_string());
+            add(keys::PORT, port.to_string());
         }
         Lack::Ports { range, wanted, free, held, quarantined, reserved, closing, .. } => {
-            add("range", range.to_string());
-            add("wanted", wanted.to_string());
-            add("free", free.to_string());
-            add("managed", (free + held + quarantined + reserved + closing).to_string());
-            add("held", held.to_string());
-            add("quarantined", quarantined.to_string());
-            add("reserved", reserved.to_string());
-            add("closing", closing.to_string());
+            add(keys::RANGE, range.to_string());
+            add(keys::WANTED, wanted.to_string());
+            add(keys::FREE, free.to_string());
+            add(keys::MANAGED, (free + held + quarantined + reserved + closing).to_string());
+            add(keys::HELD, held.to_string());
+            add(keys::QUARANTINED, quarantined.to_string());
+            add(keys::RESERVED, reserved.to_string());
+            add(keys::CLOSING, closing.to_string());
         }
         Lack::Contiguous { range, wanted, longest, longest_once_closed: _, free } => {
-            add("range", range.to_string());
-            add("wanted", wanted.to_string());
-            add("free", free.to_string());
-            add("longest", longest.to_string());
+            add(keys::RANGE, range.to_string());
+            add(keys::WANTED, wanted.to_string());
+            add(keys::FREE, free.to_string());
+            add(keys::LONGEST, longest.to_string());
         }
         Lack::NoGpu(index)
         | Lack::GpuExcluded(index)
@@ -440,33 +448,35 @@ fn lack_facts(worker: &WorkerName, lack: &Lack) -> HashMap<String, String> {
         | Lack::GpuUnsuitable { index, .. }
         | Lack::GpuUnshareable { index }
         | Lack::GpuSizeUnknown { index } => {
-            add("gpu", index.to_string());
+            add(keys::GPU, index.to_string());
         }
         Lack::GpuMemory { index, wanted_bytes, free_bytes, memory_bytes, .. } => {
-            add("gpu", index.to_string());
-            add("wanted_bytes", wanted_bytes.to_string());
-            add("free_bytes", free_bytes.to_string());
-            add("memory_bytes", memory_bytes.to_string());
+            add(keys::GPU, index.to_string());
+            add(keys::WANTED_BYTES, wanted_bytes.to_string());
+            add(keys::FREE_BYTES, free_bytes.to_string());
+            add(keys::MEMORY_BYTES, memory_bytes.to_string());
         }
         Lack::Counted { kind, wanted, free, total } => {
-            let keys = match kind {
-                portwarden_table::Counted::Cpus => ["wanted", "free", "total"],
-                portwarden_table::Counted::Memory => ["wanted_bytes", "free_bytes", "memory_bytes"],
+            let names = match kind {
+                portwarden_table::Counted::Cpus => [keys::WANTED, keys::FREE, keys::TOTAL],
+                portwarden_table::Counted::Memory => {
+                    [keys::WANTED_BYTES, keys::FREE_BYTES, keys::MEMORY_BYTES]
+                }
             };
-            for (key, amount) in keys.into_iter().zip([wanted, free, total]) {
+            for (key, amount) in names.into_iter().zip([wanted, free, total]) {
                 add(key, amount.to_string());
             }
         }
         Lack::GpuModel { wanted, suitable: fitting, .. } | Lack::GpuLinks { wanted, fitting } => {
-            add("wanted", wanted.to_string());
-            add("fitting", fitting.to_string());
+            add(keys::WANTED, wanted.to_string());
+            add(keys::FITTING, fitting.to_string());
         }
         Lack::Gpus { wanted, fitting, total, quarantined, most_free_bytes, .. } => {
-            add("wanted", wanted.to_string());
-            add("fitting", fitting.to_string());
-            add("total", total.to_string());
-            add("quarantined", quarantined.to_string());
-            add("most_free_bytes", most_free_bytes.to_string());
+            add(keys::WANTED, wanted.to_string());
+            add(keys::FITTING, fitting.to_string());
+            add(keys::TOTAL, total.to_string());
+            add(keys::QUARANTINED, quarantined.to_string());
+            add(keys::MOST_FREE_BYTES, most_free_bytes.to_string());
         }
     }
     facts
@@ -492,7 +502,7 @@ pub fn call(error: CallError) -> Status {
         CallError::Unknown(why) => outcome_unknown(&why),
         CallError::NotLeader { leader } => {
             let who = leader.map_or("no leader is known".into(), |id| format!("node {id} leads"));
-            let facts = leader.map(|id| ("leader".to_string(), id.to_string()));
+            let facts = leader.map(|id| (keys::LEADER.to_string(), id.to_string()));
             let facts: HashMap<_, _> = facts.into_iter().collect();
             let text = format!("this node is not the leader; {who}");
             with_facts(Code::Unavailable, text, Reason::NotLeader, facts)
@@ -515,7 +525,7 @@ pub(super) fn cluster_replaced(cluster_id: &str) -> Status {
         Code::Unavailable,
         text,
         Reason::NotReady,
-        metadata([(REPLACED_FACT, cluster_id.into())]),
+        metadata([(keys::REPLACED_CLUSTER, cluster_id.into())]),
     )
 }
 
@@ -525,7 +535,7 @@ pub(super) fn other_cluster(own: &str, endpoint: &str) -> Status {
         "this node belongs to cluster {own}, but the request expects another one; nothing was \
          changed"
     );
-    let facts = metadata([(CLUSTER_FACT, own.into()), ("endpoint", endpoint.into())]);
+    let facts = metadata([(keys::OTHER_CLUSTER, own.into()), (keys::ENDPOINT, endpoint.into())]);
     with_facts(Code::Unavailable, text, Reason::NotReady, facts)
 }
 
@@ -534,7 +544,7 @@ pub(super) fn other_cluster(own: &str, endpoint: &str) -> Status {
 pub(super) fn unknown_cluster() -> Status {
     let text = "this node waits for the first quorum of its cluster, or has not joined one yet; \
                 nothing was changed";
-    let facts = metadata([(CLUSTER_FACT, String::new())]);
+    let facts = metadata([(keys::OTHER_CLUSTER, String::new())]);
     with_facts(Code::Unavailable, text.to_string(), Reason::NotReady, facts)
 }
 
@@ -545,7 +555,7 @@ pub fn outcome_unknown(why: &str) -> Status {
          token to find out. If it has neither, check the present state first"
     );
     let text = format!("outcome unknown: {why}");
-    with_facts(Code::Unknown, text, Reason::OutcomeUnknown, metadata([("why", why)]))
+    with_facts(Code::Unknown, text, Reason::OutcomeUnknown, metadata([(keys::WHY, why)]))
 }
 
 /// Counts refusals because of overload: of calls, commands, reads, backups and watches.
@@ -622,7 +632,7 @@ pub fn compacted(oldest: Revision) -> Status {
         "changes before revision {oldest} are no longer kept; list the table again, and watch from \
          there"
     );
-    let facts = metadata([("oldest_revision", oldest.to_string())]);
+    let facts = metadata([(keys::OLDEST_REVISION, oldest.to_string())]);
     with_facts(Code::OutOfRange, text, Reason::Compacted, facts)
 }
 
@@ -633,7 +643,7 @@ pub fn ahead(from: Revision, now: Revision) -> Status {
          revision belongs to another cluster or to a table before a restore; list the table again",
         now.0 + 1
     );
-    let facts = metadata([("revision", now.to_string())]);
+    let facts = metadata([(keys::REVISION, now.to_string())]);
     with_facts(Code::OutOfRange, text, Reason::Ahead, facts)
 }
 
@@ -642,6 +652,22 @@ pub fn slow_watcher() -> Status {
     let text =
         "the watcher was too slow and was cut off; watch again from the last received revision";
     reasoned(Code::Aborted, text, Reason::SlowWatcher)
+}
+
+/// Returns the code and the details of a status in a form that JSON shows as text.
+pub fn summary(status: &Status) -> ErrorSummary {
+    let details = status.get_error_details();
+    let (info, resource) = (details.error_info(), details.resource_info());
+    let violations = details.precondition_failure().into_iter().flat_map(|all| &all.violations);
+    ErrorSummary {
+        code: code_name(status.code()).to_lowercase(),
+        reason: info.map(|info| info.reason.clone()).unwrap_or_default(),
+        metadata: info.into_iter().flat_map(|info| info.metadata.clone()).collect(),
+        preconditions: violations.map(|violation| violation.r#type.clone()).collect(),
+        resource_type: resource.map(|info| info.resource_type.clone()).unwrap_or_default(),
+        resource_name: resource.map(|info| info.resource_name.clone()).unwrap_or_default(),
+        retry_delay_ms: details.retry_info().and_then(|info| info.retry_delay).map_or(0, ms),
+    }
 }
 
 /// Returns true if a node has sent this status with this reason.

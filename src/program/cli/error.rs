@@ -21,6 +21,7 @@ use std::io::{self, ErrorKind, Write as _};
 use std::process::ExitCode;
 
 use itertools::Itertools as _;
+use portwarden_client::error_keys as keys;
 use portwarden_client::{Bypass, ClientError, Refused};
 use portwarden_daemon::terminal::Escaping;
 use portwarden_daemon::{FATAL_EXIT, MachineError};
@@ -300,8 +301,7 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
     let kind = refused.details.resource_info().map(|info| info.resource_type.as_str());
     let violation = refused.details.precondition_failure().and_then(|p| p.violations.first());
     let violation = violation.and_then(|v| Precondition::from_str_name(&v.r#type));
-    let has_fact =
-        |key| refused.details.error_info().is_some_and(|info| info.metadata.contains_key(key));
+    let has_fact = |key| refused.fact(key).is_some();
 
     let text = match (refused.status.code(), reason) {
         (Code::InvalidArgument, _) => "correct this value; `--help` shows its format",
@@ -337,7 +337,7 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
                  `portwarden list` shows all allocations"
             ));
         }
-        (_, Some(Reason::NameTaken)) if has_fact("ticket") => {
+        (_, Some(Reason::NameTaken)) if has_fact(keys::TICKET) => {
             "use another name, or take that request out of the queue with `portwarden stop NAME`"
         }
         (_, Some(Reason::NameTaken)) => {
@@ -349,22 +349,22 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
              the other one"
         }
         (_, Some(Reason::IdentityTaken)) => "first remove it from the worker that has it now",
-        (_, Some(Reason::Capacity)) if has_fact("quota") => {
+        (_, Some(Reason::Capacity)) if has_fact(keys::QUOTA) => {
             "`portwarden quota list` shows the limits and their use; --preemptible can exceed them"
         }
-        (_, Some(Reason::Capacity)) if has_fact("reserved_for") => {
+        (_, Some(Reason::Capacity)) if has_fact(keys::RESERVED_FOR) => {
             "--wait joins the queue, and `portwarden queue` shows it; --preemptible can use what \
              is reserved"
         }
-        (_, Some(Reason::Capacity)) if has_fact("reserved_for_slot") => {
+        (_, Some(Reason::Capacity)) if has_fact(keys::RESERVED_FOR_SLOT) => {
             "it is free in half a minute unless that server restarts or waits, or at once after \
              `portwarden stop NAME --for-good`; --wait joins the queue"
         }
-        (_, Some(Reason::Capacity)) if has_fact("shared_with") => {
+        (_, Some(Reason::Capacity)) if has_fact(keys::SHARED_WITH) => {
             "an operator sets the ports with `portwarden worker apply WORKER --range`; until then, \
              request other ports, or add --wait"
         }
-        (_, Some(Reason::Capacity)) if has_fact("never_fits") => {
+        (_, Some(Reason::Capacity)) if has_fact(keys::NEVER_FITS) => {
             "request less, or use another worker; `portwarden worker list` shows the ports and \
              GPUs of each"
         }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use portwarden_client::{Client, ClientTls, Options, TokenFile, UNIX_SCHEME};
+use portwarden_client::{Client, ClientTls, Options, TokenFile, UNIX_SCHEME, split_scheme};
 use portwarden_daemon::agent::worker_of_host;
 use portwarden_daemon::client_config::ClientConfig;
 use portwarden_daemon::paths;
@@ -396,7 +396,7 @@ impl Globals {
     pub fn has_local_endpoint(&self) -> bool {
         self.uses_socket()
             || self.named_endpoints().iter().any(|endpoint| {
-                let host = host_of(endpoint.trim_start_matches("http://"));
+                let host = host_of(split_scheme(endpoint).1);
                 ["127.0.0.1", "::1", "localhost"].contains(&host)
             })
     }

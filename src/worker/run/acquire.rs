@@ -33,6 +33,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_client::error_keys as keys;
 use portwarden_client::{Client, ClientError, Holding, Keeper, WaitError, Waiter};
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{Precondition, Reason, v1};
@@ -334,11 +335,10 @@ impl Acquirer {
         else {
             return false;
         };
-        let fact = |key: &str| why.details.error_info().and_then(|info| info.metadata.get(key));
         // A token and the id of a lease are both revisions. So an earlier allocation of this name
         // has a lower token.
-        let is_own = fact("token").and_then(|token| token.parse().ok()) > Some(lease);
-        is_own && fact("cause").is_some_and(|cause| cause == Cause::Unconfirmed.name())
+        let is_own = why.fact(keys::TOKEN).and_then(|token| token.parse().ok()) > Some(lease);
+        is_own && why.fact(keys::CAUSE) == Some(Cause::Unconfirmed.name())
     }
 
     /// Returns `None` if the grant is a hold in which another program may run.

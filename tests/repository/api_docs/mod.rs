@@ -12,6 +12,7 @@
 mod descriptors;
 mod openapi;
 mod reference;
+mod stable;
 
 use std::path::Path;
 use std::{env, fs};

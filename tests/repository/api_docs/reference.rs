@@ -15,6 +15,7 @@ use super::descriptors::{
     comment, field_comment, files, paragraphs, role, services, short_name, type_name, types_in,
     value_type,
 };
+use super::stable::{STABLE, stable_methods};
 
 const INTRODUCTION: &str = "\
 # API reference
@@ -26,6 +27,14 @@ Every node serves these methods with gRPC, as the package \
 how the methods work together. If the cluster identifies its callers, each method needs a \
 [role](../guides/security.md#roles).";
 
+const STABLE_INTRODUCTION: &str = "\
+## Stable parts
+
+These methods and reasons [stay stable](../guides/upgrades.md#what-stays-stable), and so do the \
+listed keys of each reason's metadata.
+The section of each message or enum says which of its fields or values do. \
+[stable.toml](../../proto/stable.toml) has the whole list.";
+
 /// The path of the statement `package` in the descriptor of a file.
 const PACKAGE_STATEMENT: &[i32] = &[2];
 
@@ -34,7 +43,7 @@ pub fn page() -> String {
     // A type leaves this map when it gets its section.
     let mut types = types_in(methods.iter().flat_map(|method| [method.input(), method.output()]));
 
-    let mut blocks = vec![INTRODUCTION.to_string(), overview()];
+    let mut blocks = vec![INTRODUCTION.to_string(), overview(), stable_section()];
     for service in services() {
         blocks.push(format!("## {}", service.name()));
         blocks.push(comment(&service.parent_file(), service.path()));
@@ -67,6 +76,28 @@ fn overview() -> String {
     }
     let others = "[Errors](#errors) and [types](#types) follow after the services.";
     paragraphs([&table(["service", "role", "methods"], rows), others])
+}
+
+fn stable_section() -> String {
+    let link_to =
+        |method: &MethodDescriptor| link(short_name(method.full_name()), &method_title(method));
+    let methods = stable_methods().iter().map(link_to).join(", ");
+    let reasons = STABLE.reasons.iter().map(|(name, keys)| [format!("`{name}`"), quoted(keys)]);
+    paragraphs([STABLE_INTRODUCTION, &methods, &table(["reason", "keys"], reasons.collect())])
+}
+
+/// Says which of the fields or values of a type are stable. It is empty for other types.
+fn stability(full_name: &str, members: Vec<String>) -> String {
+    let Some(stable) = STABLE.types.get(short_name(full_name)) else { return String::new() };
+    let others = members.into_iter().filter(|member| !stable.contains(member));
+    match others.filter(|member| !member.ends_with("_UNSPECIFIED")).collect_vec() {
+        others if others.is_empty() => "[Stable](#stable-parts).".into(),
+        others => format!("[Stable](#stable-parts), except for {}.", quoted(&others)),
+    }
+}
+
+fn quoted(names: &[String]) -> String {
+    names.iter().map(|name| format!("`{name}`")).join(", ")
 }
 
 /// The first word keeps the anchor of `History.Sum` apart from that of the message `HistorySum`.
@@ -105,7 +136,9 @@ fn message_section(level: &str, message: &MessageDescriptor) -> String {
         rows => table(["field", "type", "description"], rows),
     };
     let title = format!("{level} {}", short_name(message.full_name()));
-    paragraphs([&title, &comment(&message.parent_file(), message.path()), &fields])
+    let names = message.fields().map(|field| field.name().to_string()).collect();
+    let stability = stability(message.full_name(), names);
+    paragraphs([&title, &comment(&message.parent_file(), message.path()), &stability, &fields])
 }
 
 fn enum_section(level: &str, values: &EnumDescriptor) -> String {
@@ -115,7 +148,9 @@ fn enum_section(level: &str, values: &EnumDescriptor) -> String {
         .map(|value| [format!("`{}`", value.name()), cell(&comment(&file, value.path()))]);
     let title = format!("{level} {}", short_name(values.full_name()));
     let rows = table(["value", "description"], rows.collect());
-    paragraphs([&title, &comment(&file, values.path()), &rows])
+    let names = values.values().map(|value| value.name().to_string()).collect();
+    let stability = stability(values.full_name(), names);
+    paragraphs([&title, &comment(&file, values.path()), &stability, &rows])
 }
 
 fn field_type(field: &FieldDescriptor) -> String {

@@ -2,7 +2,7 @@
 //! uses both.
 
 use portwarden_proto::v1::name_taken::Difference;
-use portwarden_proto::{Reason, methods, v1};
+use portwarden_proto::{Reason, error_keys as keys, methods, v1};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -152,12 +152,12 @@ fn existing_allocation(claim: &v1::Claim, error: &ClientError) -> Option<v1::Cla
     let (ClientError::Refused(refused), Some(Reason::NameTaken)) = (error, error.reason()) else {
         return None;
     };
-    let facts = &refused.details.error_info()?.metadata;
-    let is_accepted = match Difference::from_str_name(&facts.get("difference")?.to_uppercase())? {
+    let difference = refused.fact(keys::DIFFERENCE)?.to_uppercase();
+    let is_accepted = match Difference::from_str_name(&difference)? {
         Uid | Occupant => claim.uid.is_empty(),
         Lease | ConfirmWithin | Bound | Labels => true,
         _ => false,
     };
-    is_accepted
-        .then_some(v1::ClaimId { name: facts.get("name")?.clone(), uid: facts.get("uid")?.clone() })
+    let (name, uid) = (refused.fact(keys::NAME)?.into(), refused.fact(keys::UID)?.into());
+    is_accepted.then_some(v1::ClaimId { name, uid })
 }

@@ -2,15 +2,16 @@
 //! of failed attempts.
 
 pub(crate) mod endpoint_error;
+pub(crate) mod kind;
 pub(crate) mod old_node;
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use portwarden_dialer::error::{ConnectionError, is_connect_error};
-use portwarden_proto::{DOMAIN, Precondition, Reason};
+use portwarden_proto::{DOMAIN, Precondition, Reason, error_keys as keys};
 use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt};
+use tonic_types::{ErrorDetails, ResourceInfo, StatusExt};
 
 use self::endpoint_error::{Cause, EndpointErrors};
 
@@ -55,24 +56,33 @@ impl Refused {
         failure.is_some_and(|failure| failure.violations.iter().any(|one| one.r#type == kind))
     }
 
+    /// Returns the value of one of the [`error_keys`](crate::error_keys) in the error's metadata.
+    pub fn fact(&self, key: &str) -> Option<&str> {
+        self.details.error_info()?.metadata.get(key).map(String::as_str)
+    }
+
+    pub(crate) fn lacks_allocation(&self) -> bool {
+        let is_allocation = |info: &ResourceInfo| info.resource_type == "allocation";
+        self.status.code() == Code::NotFound
+            && self.details.resource_info().is_some_and(is_allocation)
+    }
+
     /// If the call was refused because a waiting request has the name, returns the uid and the
     /// ticket of that request.
     pub fn waiting_request(&self) -> Option<(&str, u64)> {
-        let facts = &self.details.error_info()?.metadata;
-        Some((facts.get("uid")?, facts.get("ticket")?.parse().ok()?))
+        Some((self.fact(keys::UID)?, self.fact(keys::TICKET)?.parse().ok()?))
     }
 
     /// The names of allocations that hold a missing port or GPU. The list can be incomplete.
     pub fn holders(&self) -> Vec<&str> {
-        let names = self.details.error_info().and_then(|info| info.metadata.get("holders"));
+        let names = self.fact(keys::HOLDERS);
         names.map_or_else(Vec::new, |names| names.split_terminator(',').collect())
     }
 
     /// If a specific GPU lacks the memory for a share, returns its index, and the bytes that all of
     /// its shares can have together.
     pub fn full_gpu(&self) -> Option<(u32, u64)> {
-        let facts = &self.details.error_info()?.metadata;
-        Some((facts.get("gpu")?.parse().ok()?, facts.get("memory_bytes")?.parse().ok()?))
+        Some((self.fact(keys::GPU)?.parse().ok()?, self.fact(keys::MEMORY_BYTES)?.parse().ok()?))
     }
 
     /// If the request was refused because its uids have expired, returns the current revision. A
@@ -81,14 +91,14 @@ impl Refused {
         if own_reason(&self.details) != Some(Reason::UidExpired) {
             return None;
         }
-        self.details.error_info()?.metadata.get("revision")?.parse().ok()
+        self.fact(keys::REVISION)?.parse().ok()
     }
 
     /// If the request only has to wait for closing ports, returns the delay before its retry. A
     /// port that is kept for another instance is not worth waiting for.
     pub(crate) fn closing_delay(&self) -> Option<Duration> {
         let is_closing = own_reason(&self.details) == Some(Reason::PortsClosing);
-        let is_foreign = self.details.error_info()?.metadata.contains_key("kept_for");
+        let is_foreign = self.fact(keys::KEPT_FOR).is_some();
         if !is_closing || is_foreign {
             return None;
         }
@@ -100,7 +110,7 @@ impl ClientError {
     /// Returns true if the quota of the owner has refused the request.
     pub fn is_over_quota(&self) -> bool {
         let ClientError::Refused(refused) = self else { return false };
-        refused.details.error_info().is_some_and(|info| info.metadata.contains_key("quota"))
+        refused.fact(keys::QUOTA).is_some()
     }
 
     /// Whether the caller's role, scope or quota does not permit the request.
@@ -150,7 +160,7 @@ impl ClientError {
         if reason == Reason::OutcomeUnknown
             && let Some(how) = repeat_with
         {
-            fields.insert("repeat_with".into(), how.into());
+            fields.insert(keys::REPEAT_WITH.into(), how.into());
         }
         let details = ErrorDetails::with_error_info(reason, DOMAIN, fields);
         Status::with_error_details(code, message, details)
@@ -233,7 +243,7 @@ pub(crate) fn classify(status: Status) -> AttemptError {
             return AttemptError::NotDone { why, pause };
         }
         Some(Reason::OutcomeUnknown) => {
-            let stated = details.error_info().and_then(|info| info.metadata.get("why"));
+            let stated = details.error_info().and_then(|info| info.metadata.get(keys::WHY));
             return AttemptError::Uncertain { why: stated.map_or(why, |why| why.as_str().into()) };
         }
         // The cluster changed nothing, although the code is `UNAVAILABLE`.
@@ -254,6 +264,12 @@ pub(crate) fn classify(status: Status) -> AttemptError {
         }
         // A node sends these codes only with a reason.
         Code::Aborted | Code::ResourceExhausted if own_reason(&details).is_none() => {
+            AttemptError::Uncertain { why: format!("{:?}: {why}", status.code()).into() }
+        }
+        // A node names the object. A gateway that has no route does not.
+        Code::NotFound | Code::AlreadyExists
+            if details.resource_info().is_none() && own_reason(&details).is_none() =>
+        {
             AttemptError::Uncertain { why: format!("{:?}: {why}", status.code()).into() }
         }
         // The endpoint may be another listener of a node, or not a portwarden node at all.
@@ -296,7 +312,8 @@ mod tests {
         assert!(uncertain(sent(Code::Unknown, Reason::OutcomeUnknown, DOMAIN)));
         assert!(refused(sent(Code::ResourceExhausted, Reason::Capacity, DOMAIN)));
         assert!(refused(sent(Code::Unavailable, Reason::PortsClosing, DOMAIN)));
-        assert!(refused(Status::not_found("")));
+        assert!(refused(sent(Code::NotFound, Reason::Departed, DOMAIN)));
+        assert!(uncertain(Status::not_found("a proxy's")));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
+use super::loss::LossDetector;
 use crate::{
     Client, ClientError, Holding, Keeper, LeaseStatus, Readiness, Refused, Result, StartAttempt,
     StartError,
@@ -22,13 +23,14 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// A drop calls [`Client::release_may_run`] in the background. So on a worker with an agent, the
 /// GPUs stay allocated until the instance has ended.
 ///
-/// The instance must end when the lease is lost. An instance that should outlive its replica needs
-/// [`Client::ensure`] instead.
+/// The instance must end once it is [lost](Held::lost). An instance that should outlive its
+/// replica needs [`Client::ensure`] instead.
 #[must_use]
 pub struct Held {
     client: Client,
     allocation: v1::Allocation,
     lease: Holding,
+    loss: LossDetector,
     is_released: bool,
 }
 
@@ -37,7 +39,7 @@ pub struct Held {
 pub enum Ending {
     /// Somebody has asked it to end, within the `grace_ms` of the mark if it has one.
     Stopped(v1::Stop),
-    /// The allocation has ended, or its lease may have expired.
+    /// The allocation has ended, or may have ended: see [`Held::lost`].
     Lost,
 }
 
@@ -65,7 +67,8 @@ impl Client {
         }
         match self.allocate_on_lease(claim, &keeper, &mut lease).await {
             Ok(allocation) => {
-                Ok(Held { client: self.clone(), allocation, lease, is_released: false })
+                let loss = LossDetector::start(self, &allocation, lease.ttl());
+                Ok(Held { client: self.clone(), allocation, lease, loss, is_released: false })
             }
             Err(error) => {
                 // A caller that retries must not pile up leases. If the revocation fails, the lease
@@ -162,6 +165,16 @@ impl Held {
         Ok(())
     }
 
+    /// Waits until the cluster may grant the ports and GPUs to another instance. The caller may
+    /// drop the future.
+    ///
+    /// It returns once the lease may have expired, and within the TTL after the allocation has
+    /// ended, for example by an operator's release. A takeover is no loss, because the instance
+    /// must keep running. The allocation then counts as lost if it cannot be read for one TTL.
+    pub async fn lost(&mut self) {
+        self.loss.wait(&mut self.lease).await;
+    }
+
     /// Waits until the instance must end. The caller may drop the future.
     ///
     /// # Errors
@@ -170,7 +183,7 @@ impl Held {
     pub async fn wait_for_ending(&mut self) -> Result<Ending> {
         tokio::select! {
             biased;
-            _ = self.lease.lost() => Ok(Ending::Lost),
+            () = self.loss.wait(&mut self.lease) => Ok(Ending::Lost),
             stop = self.client.wait_for_stop(&self.allocation) => {
                 Ok(stop?.map_or(Ending::Lost, Ending::Stopped))
             }

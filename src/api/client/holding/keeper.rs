@@ -34,7 +34,7 @@ use crate::transport::call::with_endpoint;
 use crate::{Client, Result};
 
 /// A lease is renewed after its TTL divided by this number.
-const RENEWALS_PER_TTL: u32 = 3;
+pub(super) const RENEWALS_PER_TTL: u32 = 3;
 /// Minimum timeout for a response. It doubles after each overdue response, up to the attempt
 /// timeout of the client.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);

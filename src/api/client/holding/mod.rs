@@ -3,4 +3,5 @@
 pub(crate) mod conflicts;
 pub(crate) mod hold;
 pub(crate) mod keeper;
+mod loss;
 pub(crate) mod waiter;

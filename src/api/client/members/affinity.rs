@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use portwarden_proto::{CLUSTER_FACT, CLUSTER_HEADER};
+use portwarden_proto::{CLUSTER_HEADER, error_keys as keys};
 use portwarden_util::guard;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -44,6 +44,12 @@ impl Affinity {
     /// The cluster of this client, with its last known members.
     pub fn own(&self) -> Option<Members> {
         guard(&self.own).clone()
+    }
+
+    /// Whether exactly one member advertises this address.
+    pub fn is_member(&self, endpoint: &str) -> bool {
+        let own = guard(&self.own);
+        own.iter().flat_map(|own| &own.endpoints).filter(|member| *member == endpoint).count() == 1
     }
 
     pub fn set_own(&self, members: Members) {
@@ -117,7 +123,7 @@ pub(crate) struct OtherNode {
 impl OtherNode {
     pub fn of(status: &Status) -> Option<OtherNode> {
         let mut facts = status.get_details_error_info()?.metadata;
-        let cluster_id = facts.remove(CLUSTER_FACT)?;
-        Some(OtherNode { cluster_id, endpoint: facts.remove("endpoint").unwrap_or_default() })
+        let cluster_id = facts.remove(keys::OTHER_CLUSTER)?;
+        Some(OtherNode { cluster_id, endpoint: facts.remove(keys::ENDPOINT).unwrap_or_default() })
     }
 }

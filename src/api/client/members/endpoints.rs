@@ -19,9 +19,9 @@ use portwarden_util::{guard, spawn_blocking};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
-use tonic::transport::Channel;
 
 use super::affinity::Affinity;
+use super::connection::Connection;
 use super::saved_members::{Members, SavedMembers};
 use crate::transport::batch_state::Batches;
 use crate::{Result, TokenFile, UNIX_SCHEME};
@@ -34,7 +34,7 @@ const CANDIDATES_MAX: usize = 16;
 #[derive(Debug)]
 pub(crate) struct NamedChannel {
     pub name: String,
-    pub channel: Channel,
+    pub connection: Connection,
     /// The access token for this connection. Without TLS there is none.
     pub token: Option<TokenFile>,
     pub affinity: Arc<Affinity>,
@@ -46,12 +46,12 @@ pub(crate) struct NamedChannel {
 impl NamedChannel {
     pub fn new(
         name: String,
-        channel: Channel,
+        connection: Connection,
         token: Option<TokenFile>,
         affinity: Arc<Affinity>,
     ) -> Arc<NamedChannel> {
         let (batches, answered) = Default::default();
-        Arc::new(NamedChannel { name, channel, token, affinity, batches, answered })
+        Arc::new(NamedChannel { name, connection, token, affinity, batches, answered })
     }
 
     /// Adds the client's access token and the ids of its clusters to a request.
@@ -59,6 +59,18 @@ impl NamedChannel {
         self.affinity.add_headers(request);
         if let Some(token) = &self.token {
             request.insert("authorization", token.header());
+        }
+    }
+
+    /// Whether a new connection may reach another node. The address of one member never does.
+    pub fn may_be_balancer(&self) -> bool {
+        matches!(self.connection, Connection::Tcp { .. }) && !self.affinity.is_member(&self.name)
+    }
+
+    /// Leaves the node behind a load balancer, after an attempt that began at this time has failed.
+    pub fn reconnect(&self, attempt_began: Instant) {
+        if self.may_be_balancer() {
+            self.connection.replace(attempt_began);
         }
     }
 
@@ -75,7 +87,7 @@ impl NamedChannel {
 
 /// Creates the connection to an endpoint. If its name resolves to several addresses, the second
 /// argument selects one of them.
-pub(crate) type Connect = Box<dyn Fn(&str, Option<SocketAddr>) -> Result<Channel> + Send + Sync>;
+pub(crate) type Connect = Box<dyn Fn(&str, Option<SocketAddr>) -> Result<Connection> + Send + Sync>;
 
 /// The endpoints in the order in which one call tries them. Those of a usual cluster need no heap
 /// allocation.
@@ -106,7 +118,7 @@ struct Current {
 impl Endpoints {
     /// `configured` must not be empty. Its first endpoint is preferred until another one answers.
     pub fn new(
-        configured: Vec<(String, Channel)>,
+        configured: Vec<(String, Connection)>,
         connect: Option<Connect>,
         refresh_members_every: Duration,
         saved: Option<SavedMembers>,
@@ -115,8 +127,8 @@ impl Endpoints {
     ) -> Endpoints {
         let configured: Vec<_> = configured
             .into_iter()
-            .map(|(name, channel)| {
-                NamedChannel::new(name, channel, token.clone(), affinity.clone())
+            .map(|(name, connection)| {
+                NamedChannel::new(name, connection, token.clone(), affinity.clone())
             })
             .collect();
         let current = Mutex::new(Current {
@@ -131,9 +143,9 @@ impl Endpoints {
     /// Creates an endpoint that was not configured. With an address, this is one of those to which
     /// the name resolves.
     fn connect(&self, name: &str, address: Option<SocketAddr>) -> Option<Arc<NamedChannel>> {
-        let channel = self.connect.as_ref()?(name, address).ok()?;
+        let connection = self.connect.as_ref()?(name, address).ok()?;
         let name = address.map_or(name.into(), |address| address.to_string());
-        Some(NamedChannel::new(name, channel, self.token.clone(), self.affinity.clone()))
+        Some(NamedChannel::new(name, connection, self.token.clone(), self.affinity.clone()))
     }
 
     pub fn configured(&self) -> &[Arc<NamedChannel>] {
@@ -259,7 +271,7 @@ impl Endpoints {
     /// endpoint of the name itself connects only to the first address that accepts a connection.
     pub async fn addresses(&self) -> Vec<Arc<NamedChannel>> {
         let resolved = self.configured.iter().map(async |endpoint| {
-            let name = endpoint.name.trim_start_matches("http://");
+            let name = endpoint.name.as_str();
             if name.parse::<SocketAddr>().is_ok() {
                 return Vec::new();
             }
@@ -283,8 +295,8 @@ mod tests {
 
     const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
-    fn connect(name: &str, _: Option<SocketAddr>) -> Result<Channel> {
-        Ok(Client::endpoint(name)?.connect_lazy())
+    fn connect(name: &str, _: Option<SocketAddr>) -> Result<Connection> {
+        Ok(Connection::Fixed(Client::endpoint(name)?.connect_lazy()))
     }
 
     fn endpoints(configured: &[&str], connects: bool) -> Endpoints {

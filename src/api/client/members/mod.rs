@@ -5,6 +5,7 @@
 
 pub(crate) mod affinity;
 pub(crate) mod bypass;
+pub(crate) mod connection;
 pub(crate) mod discovery;
 pub(crate) mod endpoints;
 pub(crate) mod replaced;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use itertools::Itertools as _;
-use portwarden_proto::{REPLACED_FACT, REPLACED_HEADER};
+use portwarden_proto::{REPLACED_HEADER, error_keys as keys};
 use portwarden_util::guard;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -96,7 +96,7 @@ impl ReplacedClusters {
     /// all other errors.
     pub fn describe_refusal(&self, status: &Status) -> Option<Cause> {
         let info = status.get_details_error_info()?;
-        let id: Uuid = info.metadata.get(REPLACED_FACT)?.parse().ok()?;
+        let id: Uuid = info.metadata.get(keys::REPLACED_CLUSTER)?.parse().ok()?;
         let delete = match &self.dir {
             Some(dir) => format!("delete {} and ", dir.join(id.to_string()).display()),
             None => String::new(),

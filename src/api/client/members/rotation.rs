@@ -48,6 +48,8 @@ pub(crate) struct EndpointRotation {
     rounds: u32,
     /// Failed attempts in the current round.
     in_round: usize,
+    /// The start of the current attempt.
+    began: Instant,
     /// The last error of each endpoint since the last response.
     errors: BTreeMap<String, Cause>,
 }
@@ -63,6 +65,7 @@ impl Client {
             at: 0,
             rounds: 0,
             in_round: 0,
+            began: Instant::now(),
             errors: BTreeMap::new(),
         }
     }
@@ -80,8 +83,20 @@ impl EndpointRotation {
     }
 
     /// The number of endpoints that were not tried in this round, including the current one.
-    pub fn untried(&self) -> u32 {
-        (self.endpoints.len() - self.in_round) as u32
+    fn untried(&self) -> usize {
+        self.endpoints.len() - self.in_round
+    }
+
+    /// The number of attempts that divide the remaining time.
+    pub fn shares(&self) -> u32 {
+        let least = if self.saves_time_to_reconnect() { 2 } else { 1 };
+        self.untried().max(least) as u32
+    }
+
+    /// Whether the first round must leave time for a new connection to the only configured
+    /// endpoint.
+    fn saves_time_to_reconnect(&self) -> bool {
+        self.rounds == 0 && matches!(self.list.configured(), [only] if only.may_be_balancer())
     }
 
     /// The last error of each endpoint, so that a refused connection does not hide the reason from
@@ -97,6 +112,7 @@ impl EndpointRotation {
     ///
     /// Returns [`AttemptError::NotDone`] if no endpoint of this round answers before the deadline.
     pub async fn find(&mut self, effect: Effect, deadline: Instant) -> Result<(), AttemptError> {
+        self.began = Instant::now();
         if !Arc::ptr_eq(&self.list, &self.client.endpoint_list()) {
             self.reload();
         }
@@ -116,10 +132,13 @@ impl EndpointRotation {
             }
         }
 
-        let untried = self.next_endpoints(self.untried() as usize);
+        let untried = self.next_endpoints(self.untried());
         // Later in a round, the probes get less time. A node that failed earlier in the round may
         // only have been busy, and silent endpoints must not delay its retry for long.
         let find_until = match self.in_round {
+            0 if self.saves_time_to_reconnect() => {
+                deadline - deadline.saturating_duration_since(self.began) / 2
+            }
             0 => deadline,
             _ => deadline.min(Instant::now() + PROBE_TIMEOUT),
         };
@@ -141,6 +160,7 @@ impl EndpointRotation {
                 };
                 for endpoint in &untried[1..] {
                     self.errors.insert(endpoint.name.clone(), why(endpoint));
+                    endpoint.reconnect(self.began);
                 }
 
                 // The others have failed, too, so the next failure ends the round.
@@ -259,6 +279,11 @@ impl EndpointRotation {
     ///
     /// The wait is zero within a round, unless the node requested a pause.
     pub fn move_on(&mut self, requested_pause: Option<Duration>) -> Duration {
+        // A node that requests a pause is only busy, and a new connection would add to its load.
+        if requested_pause.is_none() {
+            self.endpoint().reconnect(self.began);
+        }
+
         let endpoints = self.endpoints.len();
         self.in_round += 1;
         // This also applies to an overloaded node: many limits are per node, so the next one may

@@ -111,7 +111,7 @@ pub(crate) async fn probe_all(endpoints: &[Arc<NamedChannel>], deadline: Instant
 pub(crate) async fn probe(endpoint: &NamedChannel, deadline: Instant) -> Probed {
     let mut request = Request::new(ListMembersRequest { endpoints_only: true });
     endpoint.add_headers(request.metadata_mut());
-    let mut client = ClusterClient::new(endpoint.channel.clone());
+    let mut client = ClusterClient::new(endpoint.connection.channel());
 
     let mut name = endpoint.name.clone();
     let finding = match timeout_at(deadline, client.list_members(request)).await {
@@ -142,7 +142,6 @@ fn tls_mismatch(status: &Status) -> Option<String> {
 }
 
 fn is_loopback(endpoint: &str) -> bool {
-    let endpoint = endpoint.trim_start_matches("http://");
     endpoint.starts_with("localhost:")
         || endpoint.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }
@@ -172,7 +171,7 @@ mod tests {
 
     #[test]
     fn only_this_machine_counts_as_loopback() {
-        assert!(["127.9.0.1:1", "[::1]:1", "http://localhost:1"].into_iter().all(is_loopback));
+        assert!(["127.9.0.1:1", "[::1]:1", "localhost:1"].into_iter().all(is_loopback));
         assert!(!["10.0.0.1:1", "localhost.example:1", "n1:1"].into_iter().any(is_loopback));
     }
 }

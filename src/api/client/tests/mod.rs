@@ -621,13 +621,14 @@ async fn concurrent_calls_without_a_node_fail_in_time() {
 
 #[test]
 fn endpoints_are_checked() {
-    for bad in ["", "a", "a:0", "a:65536", "https://a:1", "a b:1", "a:x"] {
+    for bad in ["", "a", "a:0", "a:65536", "ftp://a:1", "a b:1", "a:x"] {
         assert!(Client::endpoint(bad).is_err(), "{bad}");
     }
-    for good in ["127.0.0.1:7601", "http://node-1:7601", "[::1]:7601"] {
+    for good in ["127.0.0.1:7601", "http://node-1:7601", "https://a:1/", "[::1]:7601"] {
         assert!(Client::endpoint(good).is_ok(), "{good}");
     }
     assert!(Client::connect(vec![], Options::default()).is_err());
+    assert!(Client::connect(vec!["https://a:1".into()], Options::default()).is_err(), "no CA");
 }
 
 fn until(status: LeaseStatus) -> Duration {
@@ -904,7 +905,7 @@ async fn listen_for_tokens() -> (String, mpsc::UnboundedReceiver<String>) {
     let refuse = move |headers: HeaderMap| {
         let token = headers.get("authorization").and_then(|value| value.to_str().ok());
         sender.send(token.unwrap_or_default().to_string()).unwrap();
-        async { Status::not_found("").into_http::<Body>() }
+        async { Status::permission_denied("").into_http::<Body>() }
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();

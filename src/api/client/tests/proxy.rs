@@ -161,7 +161,8 @@ impl Proxy {
         let results = failures.into_iter().map(|failure| {
             let Some(status) = failure else { return forwarded.next().unwrap() };
             let (message, details) = (status.message().into(), status.details().to_vec());
-            let error = v1::BatchError { code: status.code().into(), message, details };
+            let error =
+                v1::BatchError { code: status.code().into(), message, details, summary: None };
             v1::BatchResult { answer: Some(v1::batch_result::Answer::Error(error)) }
         });
         Ok(once(&v1::BatchResponse { results: results.collect() }))

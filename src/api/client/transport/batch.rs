@@ -53,6 +53,10 @@ impl Payload {
         Payload { unary, command: None }
     }
 
+    pub fn can_be_batched(&self) -> bool {
+        self.command.is_some()
+    }
+
     pub fn of(command: &Command) -> Payload {
         let is_allowed = match command {
             Command::Allocate(request) => request.claims.iter().all(|claim| claim.adopt.is_none()),
@@ -197,7 +201,7 @@ fn response_to(command: &Bytes, result: Bytes) -> Result<Bytes, AttemptError> {
         return first_field(result).ok_or_else(|| uncertain("the result is truncated"));
     }
     match v1::BatchResult::decode(result).map(|result| result.answer) {
-        Ok(Some(Answer::Error(v1::BatchError { code, message, details }))) => {
+        Ok(Some(Answer::Error(v1::BatchError { code, message, details, .. }))) => {
             Err(classify(Status::with_details(code.into(), message, details.into())))
         }
         _ => Err(uncertain("the node returned an unknown result")),

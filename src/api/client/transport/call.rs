@@ -10,16 +10,18 @@ use std::pin::pin;
 use std::time::Duration;
 
 use portwarden_dialer::error::causes;
+use portwarden_dialer::foreign::{GrpcOnly, grpc_only};
 use portwarden_proto::methods::{Effect, MEMBERS, Method, MethodInfo, STATUS};
 use portwarden_proto::{BytesCodec, Precondition, v1};
 use portwarden_util::guard;
 use prost::Message;
 use prost::bytes::Bytes;
 use rand::Rng as _;
+use tokio::sync::SemaphorePermit;
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
@@ -115,22 +117,25 @@ impl Client {
         let mut overloaded = None;
 
         for attempt in 1.. {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let Ok(turn) = self.wait_for_turn(&request, deadline).await else { break };
+            if Instant::now() >= deadline {
                 break;
             }
+            let result =
+                self.attempt_next(method, &mut rotation, &request, &mut request_id, deadline).await;
+            drop(turn);
 
             let mut gives_up = false;
-            let requested_pause = match self
-                .attempt_next(method, &mut rotation, &request, &mut request_id, deadline)
-                .await
-            {
+            let requested_pause = match result {
                 Ok(response) => {
                     rotation.answered();
                     return Ok(response);
                 }
-                Err(AttemptError::Refused(refused)) => {
+                Err(AttemptError::Refused(mut refused)) => {
                     rotation.answered();
+                    if method.writes() {
+                        refused.mark_as_write();
+                    }
                     match refused.closing_delay() {
                         // The retry needs ample time: if it timed out, its outcome would be
                         // unknown.
@@ -204,6 +209,25 @@ impl Client {
         })
     }
 
+    /// Waits until a call may have a request of its own. A command for a batch needs no turn.
+    async fn wait_for_turn(
+        &self,
+        request: &Payload,
+        deadline: Instant,
+    ) -> Result<Option<SemaphorePermit<'_>>, Elapsed> {
+        if request.can_be_batched() || !self.shared.combines_calls {
+            return Ok(None);
+        }
+        if let Ok(turn) = self.shared.turns.try_acquire() {
+            return Ok(Some(turn));
+        }
+
+        let left = deadline.saturating_duration_since(Instant::now());
+        let limit = left.saturating_sub(SHORTEST_ATTEMPT_TIMEOUT);
+        // The client never closes the semaphore.
+        timeout(limit, self.shared.turns.acquire()).await.map(Result::ok)
+    }
+
     /// Makes one attempt of a call, at an endpoint that answers.
     async fn attempt_next(
         &self,
@@ -223,7 +247,7 @@ impl Client {
         // An idempotent call divides its time among the endpoints of a round, since one of them may
         // be cut off from the others. Such a node still returns its status, whose checks need the
         // time.
-        let shares = if path == STATUS.info.path { 1 } else { rotation.untried() };
+        let shares = if path == STATUS.info.path { 1 } else { rotation.shares() };
         let time_limit = (left / shares).min(self.shared.attempt_timeout);
         let attempt = pin!(batch::send(path, rotation.endpoint(), request, request_id, time_limit));
         rotation.abort_if_silent(attempt).await
@@ -357,10 +381,10 @@ fn decode_with_facts<Res: Message + Default + 'static>(bytes: Bytes) -> Result<R
 async fn call_endpoint<T>(
     endpoint: &NamedChannel,
     time_limit: Duration,
-    call: impl AsyncFnOnce(&mut Grpc<Channel>) -> Result<Response<T>, Status>,
+    call: impl AsyncFnOnce(&mut Grpc<GrpcOnly>) -> Result<Response<T>, Status>,
 ) -> Result<T, AttemptError> {
-    let mut grpc =
-        Grpc::new(endpoint.channel.clone()).max_decoding_message_size(RESPONSE_MAX_BYTES);
+    let channel = grpc_only(endpoint.connection.channel());
+    let mut grpc = Grpc::new(channel).max_decoding_message_size(RESPONSE_MAX_BYTES);
     let mut has_answered = false;
 
     let response = async {
@@ -427,9 +451,7 @@ fn resolve_refusal(
         // allocation does not exist, or has another token. Any other refusal may be the result of
         // the earlier attempt, or may no longer apply when that attempt arrives.
         Effect::Fenced => {
-            let missing = refused.details.resource_info();
-            let is_permanent = missing.is_some_and(|missing| missing.resource_type == "allocation")
-                || refused.is_for(Precondition::Token);
+            let is_permanent = refused.lacks_allocation() || refused.is_for(Precondition::Token);
             !is_final && !is_permanent
         }
         Effect::Read | Effect::Expiring | Effect::Once => false,

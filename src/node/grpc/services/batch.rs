@@ -248,5 +248,6 @@ fn error_answer(status: Status) -> Answer {
         code: status.code().into(),
         message: status.message().into(),
         details: status.details().to_vec(),
+        summary: Some(errors::summary(&status)),
     })
 }

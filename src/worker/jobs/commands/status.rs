@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use itertools::Itertools as _;
+use portwarden_client::error_keys as keys;
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::{Reason, v1};
 use serde::Serialize;
@@ -234,8 +235,7 @@ impl View {
                 Err(ref error @ ClientError::Refused(ref why))
                     if error.reason() == Some(Reason::JobStopped) =>
                 {
-                    let name = why.details.error_info().and_then(|info| info.metadata.get("name"));
-                    self.stopped.extend(name.cloned());
+                    self.stopped.extend(why.fact(keys::NAME).map(String::from));
                 }
                 Ok(_) | Err(ClientError::Refused(_)) => {}
                 Err(error) => return Err(error.into()),

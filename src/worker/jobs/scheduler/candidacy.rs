@@ -5,6 +5,7 @@
 
 use itertools::Itertools as _;
 use portwarden_client::ClientError;
+use portwarden_client::error_keys as keys;
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{ms, v1};
 
@@ -190,10 +191,7 @@ impl Scheduler {
         let trial = v1::AllocateRequest { dry_run: true, wait_lease, ..grant.request(claim) };
         let fits = match self.client.submit(trial).await {
             Ok(_) => true,
-            Err(ClientError::Refused(why)) => why
-                .details
-                .error_info()
-                .is_none_or(|info| !info.metadata.contains_key("never_fits")),
+            Err(ClientError::Refused(why)) => why.fact(keys::NEVER_FITS).is_none(),
             Err(error) => return Err(error.into()),
         };
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
+use portwarden_client::error_keys as keys;
 use portwarden_client::{ClientError, Reason};
 use portwarden_proto::v1;
 use tokio::time::Instant;
@@ -203,7 +204,7 @@ impl Scheduler {
             // An earlier copy has arrived, and has ended since. The next request has another uid.
             Some(Reason::UidExpired) => {}
             Some(Reason::JobStopped) => {
-                let name = refused.details.error_info().and_then(|info| info.metadata.get("name"));
+                let name = refused.fact(keys::NAME);
                 let own = backlog.submission.spec.name_of(index);
                 record_stop(&mut backlog.submission, index, name.unwrap_or(&own))?;
             }

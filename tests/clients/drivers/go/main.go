@@ -3,6 +3,7 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,18 +20,48 @@ import (
 type driver struct {
 	client *portwarden.Client
 	tokens map[string]uint64
-	lease  *portwarden.Lease
+	// lost is closed once the lease or the hold is lost.
+	lost <-chan struct{}
+}
+
+var onePort = []portwarden.PortRequest{{Count: 1}}
+
+var claims = map[string]portwarden.Claim{
+	"port-name":   {Name: "web", Ports: []portwarden.PortRequest{{Name: "http"}}},
+	"port-range":  {Name: "web", Ports: []portwarden.PortRequest{{Range: "web"}}},
+	"gpu-count":   {Name: "web", GPUs: &portwarden.GPURequest{Count: 1}},
+	"gpu-indexes": {Name: "web", GPUs: &portwarden.GPURequest{Indexes: []uint32{0}}},
+	"gpu-memory":  {Name: "web", GPUs: &portwarden.GPURequest{MemoryBytes: 1 << 30}},
+}
+
+// outcomes has the word for each kind of error. The first match applies.
+var outcomes = []struct {
+	kind error
+	word string
+}{
+	{context.Canceled, "cancelled"},
+	{portwarden.ErrOutcomeUnknown, "unknown"},
+	{portwarden.ErrUnavailable, "unavailable"},
+	{portwarden.ErrTakenOver, "TakenOver"},
+	{portwarden.ErrStaleToken, "StaleToken"},
+	{portwarden.ErrWorkerNotReady, "WorkerNotReady"},
+	{portwarden.ErrNoCapacity, "NoCapacity"},
+	{portwarden.ErrNameTaken, "NameTaken"},
+	{portwarden.ErrNotFound, "NotFound"},
+	{portwarden.ErrDenied, "PermissionDenied"},
+	{portwarden.ErrInvalid, "InvalidRequest"},
 }
 
 func main() {
-	config := portwarden.Config{Endpoints: strings.Split(os.Args[1], ","), StateDir: os.Args[2], Timeout: time.Hour}
-	client, err := portwarden.New(config)
+	client, err := portwarden.New(portwarden.Config{StateDir: os.Args[1], Timeout: time.Hour})
 	if err != nil {
 		log.Fatal(err)
 	}
 
 	d := driver{client: client, tokens: map[string]uint64{}}
-	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+	lines := bufio.NewScanner(os.Stdin)
+	lines.Buffer(nil, 4<<20)
+	for lines.Scan() {
 		words := strings.Split(lines.Text(), " ")
 		interrupted, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 		ctx, cancel := context.WithTimeout(interrupted, seconds(words[0]))
@@ -46,17 +77,15 @@ func main() {
 }
 
 func (d *driver) execute(ctx context.Context, command, argument string) (string, error) {
-	ports := []portwarden.PortRequest{{Count: 1}}
 	switch command {
 	case "allocate":
-		granted, err := d.client.Allocate(ctx, []portwarden.Claim{{Name: argument, Ports: ports}}, nil)
-		if err != nil {
-			return "", err
-		}
-		d.tokens[argument] = granted[0].Token
-		return fmt.Sprint("granted ", granted[0].Token), nil
+		_, result, err := d.allocate(ctx, portwarden.Claim{Name: argument, Ports: onePort, Worker: "gpu1"})
+		return result, err
+	case "claim":
+		_, result, err := d.allocate(ctx, claims[argument])
+		return result, err
 	case "ensure":
-		ensured, err := d.client.Ensure(ctx, portwarden.Claim{Slot: argument, Ports: ports}, nil)
+		ensured, err := d.client.Ensure(ctx, portwarden.Claim{Slot: argument, Ports: onePort}, nil)
 		if err != nil {
 			return "", err
 		}
@@ -64,8 +93,14 @@ func (d *driver) execute(ctx context.Context, command, argument string) (string,
 			return fmt.Sprint("created ", ensured.Allocation.Token), nil
 		}
 		return fmt.Sprint("found ", ensured.Allocation.Token), nil
+	case "confirm":
+		_, err := d.client.Confirm(ctx, portwarden.ConfirmRequest{Name: argument, Token: d.tokens[argument]})
+		return "confirmed", err
 	case "release":
 		return "released", d.client.Release(ctx, portwarden.ReleaseRequest{Name: argument, Token: d.tokens[argument]})
+	case "burst":
+		count, _ := strconv.Atoi(argument)
+		return "done", d.burst(ctx, count)
 	case "list":
 		all, err := d.client.List(ctx, portwarden.Filter{})
 		return fmt.Sprint("listed ", len(all)), err
@@ -74,11 +109,13 @@ func (d *driver) execute(ctx context.Context, command, argument string) (string,
 		if err != nil {
 			return "", err
 		}
-		d.lease = lease
+		d.lost = lease.Lost()
 		return fmt.Sprint("lease ", lease.ID), nil
+	case "hold":
+		return d.hold(ctx, seconds(argument))
 	case "wait-for-loss":
 		select {
-		case <-d.lease.Lost():
+		case <-d.lost:
 			return "lost", nil
 		case <-ctx.Done():
 			return "held", nil
@@ -87,19 +124,60 @@ func (d *driver) execute(ctx context.Context, command, argument string) (string,
 	return "", fmt.Errorf("unknown command %s", command)
 }
 
-func outcome(err error) string {
-	var refused *portwarden.Error
-	switch {
-	case errors.Is(err, context.Canceled):
-		return "cancelled"
-	case errors.Is(err, portwarden.ErrOutcomeUnknown):
-		return "unknown"
-	case errors.Is(err, portwarden.ErrUnavailable):
-		return "unavailable"
-	case errors.As(err, &refused):
-		return "refused"
+func (d *driver) allocate(ctx context.Context, claim portwarden.Claim) (portwarden.Allocation, string, error) {
+	granted, err := d.client.Allocate(ctx, []portwarden.Claim{claim}, nil)
+	if err != nil {
+		return portwarden.Allocation{}, "", err
 	}
-	return "failed"
+	d.tokens[claim.Name] = granted[0].Token
+	return granted[0], fmt.Sprint("granted ", granted[0].Token), nil
+}
+
+func (d *driver) hold(ctx context.Context, ttl time.Duration) (string, error) {
+	lease, err := d.client.NewLease(ctx, ttl)
+	if err != nil {
+		return "", err
+	}
+	held, result, err := d.allocate(ctx, portwarden.Claim{Name: "web", Ports: onePort, Lease: lease.ID})
+	if err != nil {
+		return "", err
+	}
+
+	lost := make(chan struct{})
+	d.lost = lost
+	go func() {
+		lease.WaitForLoss(context.Background(), held)
+		close(lost)
+	}()
+	return result, nil
+}
+
+// burst returns the first error.
+func (d *driver) burst(ctx context.Context, count int) (first error) {
+	results := make(chan error)
+	for number := range count {
+		go func() {
+			ensured, err := d.client.Ensure(ctx, portwarden.Claim{Slot: fmt.Sprint("burst-", number), Ports: onePort}, nil)
+			if err == nil {
+				err = d.client.Release(ctx, portwarden.ReleaseRequest{Name: ensured.Allocation.Name, Token: ensured.Allocation.Token})
+			}
+			results <- err
+		}()
+	}
+
+	for range count {
+		first = cmp.Or(first, <-results)
+	}
+	return first
+}
+
+func outcome(err error) string {
+	for _, outcome := range outcomes {
+		if errors.Is(err, outcome.kind) {
+			return outcome.word
+		}
+	}
+	return "Refused"
 }
 
 func seconds(text string) time.Duration {

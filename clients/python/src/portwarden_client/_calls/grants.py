@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar, overload
 
+from .. import _error_keys as keys
 from .. import errors
 from .._durations import Duration, to_seconds
 from .._holding.keeper import E, Lease
@@ -158,7 +159,7 @@ class GrantCalls(LeaseCalls[E]):
             if refused.reason != "UID_EXPIRED" or _has_uid(claims):
                 raise
             # The cluster never grants the old uids, so new ones are safe.
-            revision = int(refused.metadata.get("revision", 0))
+            revision = int(refused.metadata.get(keys.REVISION, 0))
         return await self._submit(send, claims, options, revision, deadline)
 
     async def _submit(
@@ -192,7 +193,7 @@ class GrantCalls(LeaseCalls[E]):
                 return await send(request, deadline)
             except errors.NoCapacity as refused:
                 is_closing = (
-                    refused.reason == "PORTS_CLOSING" and "kept_for" not in refused.metadata
+                    refused.reason == "PORTS_CLOSING" and keys.KEPT_FOR not in refused.metadata
                 )
                 delay = refused.retry_after or 0
                 # The next attempt needs time, too. Otherwise its outcome would be unknown.

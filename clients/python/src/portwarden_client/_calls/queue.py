@@ -30,8 +30,7 @@ have been suspended, and the grant may have ended meanwhile."""
 POLL_INTERVAL = 1.0
 """Minimum time between the starts of two calls for the same request."""
 LONG_POLLS_MAX = 50
-"""Each long poll occupies one of the pool's 100 connections, which keepalives need, too. Further
-requests of a client poll at intervals."""
+"""Each long poll occupies a connection. Further requests of a client poll at intervals."""
 
 
 class Forgotten(errors.RequestEnded):

@@ -6,6 +6,7 @@ import contextlib
 import time
 from typing import Any, overload
 
+from .. import _error_keys as keys
 from .. import errors
 from .._durations import Duration, to_seconds
 from .._holding.keeper import E
@@ -131,10 +132,10 @@ class ReplicaCalls(GrantCalls[E]):
                 return Ensured(granted[0], True)
             except errors.NameTaken as taken:
                 facts = taken.metadata
-                if facts.get("difference") not in ANY_START:
+                if facts.get(keys.DIFFERENCE) not in ANY_START:
                     raise
-                if "ticket" in facts:
-                    rival = Claim(facts.get("name", claim.name), uid=facts["uid"])
+                if keys.TICKET in facts:
+                    rival = Claim(facts.get(keys.NAME, claim.name), uid=facts[keys.UID])
                     await self._queue.wait_for_rival(rival, until)
             except errors.RequestEnded:
                 if found := await self._find_occupant(claim.slot):
@@ -178,11 +179,11 @@ class ReplicaCalls(GrantCalls[E]):
                 return Ensured(granted.allocations[0], created)
             except errors.NameTaken as taken:
                 existing, accepted = taken.metadata, SAME_START if claim.uid else ANY_START
-                if "ticket" in existing or existing.get("difference") not in accepted:
+                if keys.TICKET in existing or existing.get(keys.DIFFERENCE) not in accepted:
                     raise
 
             # If that allocation has ended meanwhile, the next turn can create a new one.
             with contextlib.suppress(errors.NotFound):
-                found = await self._caller.call(calls.GET, {"name": existing["name"]}, deadline)
-                if found.allocation.uid == existing["uid"]:
+                found = await self._caller.call(calls.GET, {"name": existing[keys.NAME]}, deadline)
+                if found.allocation.uid == existing[keys.UID]:
                     return Ensured(found.allocation, False)

@@ -7,7 +7,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any, Generic
@@ -21,12 +21,14 @@ from .._transport import call as calls
 from .._transport.credentials import File, Sources
 from ..types import Allocation, Claim, Liveness, Stop
 from . import command as _command
-from .keeper import E, Lease, clock
+from .keeper import RENEWALS_PER_TTL, E, Lease, clock
 
 log = logging.getLogger("portwarden_client")
 
 CONFIRM_WITHIN_MAX = 24 * 3600.0
 RETRY_DELAY = 1.0
+CHECK_INTERVAL_MAX = 10.0
+"""The thread that follows a takeover outlives its block by at most this time."""
 
 
 class HoldCalls(GrantCalls[E]):
@@ -181,7 +183,11 @@ class AsyncHeld(Generic[E]):
         self._stopping: E | None = None
         self._has_ended = False
         self._has_agent = False
+        self._taken_over_at: float | None = None
+        """The start of the last read that has shown another holder."""
+        self._is_checking: Callable[[], bool] = lambda: False
         self._lost: E = core._caller.transport.expiring_event(self._time_until_lost)
+        lease._on_renewal = self._handle_renewal
         lease._on_end = self._handle_end_of_lease
 
     @property
@@ -212,9 +218,13 @@ class AsyncHeld(Generic[E]):
     def lost(self) -> E:
         """An event that is set if the cluster may grant the ports and GPUs to another instance.
 
-        Stop the instance then. After `confirm` with a handle, an agent on the worker protects the
-        instance. The client then replaces an expired lease, and sets this event only if the
-        cluster refuses that. Without an agent or a handle, it is set once the lease may have ended.
+        Stop the instance then. The event is set within `ttl` after the allocation has ended, for
+        example by an operator's release. A takeover does not set it, because the instance must keep
+        running.
+
+        After `confirm` with a handle, an agent on the worker protects the instance. The client then
+        replaces an expired lease. Without an agent or a handle, the event is also set once the
+        lease may have ended, or if an allocation that was taken over cannot be read for `ttl`.
         """
         return self._lost
 
@@ -224,27 +234,78 @@ class AsyncHeld(Generic[E]):
         return self._has_agent and has_handle and not self._has_ended
 
     def _time_until_lost(self) -> float:
-        return math.inf if self._outlives_lease() else self._lease._until - clock()
+        if self._outlives_lease():
+            return math.inf
+        if self._taken_over_at is not None:
+            return self._taken_over_at + self._lease._ttl - clock()
+        return self._lease._renewed_until - clock()
+
+    def _handle_renewal(self) -> None:
+        """The allocation can end although its lease lives on, so each renewal starts a check."""
+        # `RuntimeError`: the interpreter is exiting.
+        with contextlib.suppress(RuntimeError):
+            if not (self._is_checking() or self._has_ended or self._lost.is_set()):
+                self._is_checking = self._core._caller.transport.start(self._check_and_follow)
 
     def _handle_end_of_lease(self) -> None:
-        if self._outlives_lease():
+        if self._taken_over_at is None:
             self._core._caller.transport.start(self._recover)
-        else:
+
+    async def _check_and_follow(self) -> None:
+        """Checks the allocation once. After a takeover it continues, because renewals may end."""
+        with contextlib.suppress(RuntimeError):
+            await self._check()
+            while self._taken_over_at is not None and not (self._has_ended or self._lost.is_set()):
+                interval = min(self._lease._ttl / RENEWALS_PER_TTL, CHECK_INTERVAL_MAX)
+                await self._core._caller.transport.sleep(interval)
+                await self._check()
+
+    async def _check(self) -> None:
+        """Reads the allocation, and records its end or its takeover."""
+        held, read_at = self.allocation, clock()
+        found: Allocation | None = None
+        try:
+            # A node that hangs must leave time for another one within the TTL.
+            caller = self._core._caller
+            deadline = min(caller.deadline(), time.monotonic() + self._lease._ttl / 2)
+            found = (await caller.call(calls.GET, {"name": held.name}, deadline)).allocation
+        except errors.PortwardenError as error:
+            if not isinstance(error, errors.NotFound):
+                return log.debug("cannot check %s: %s", held.name, error)
+
+        if self._has_ended:
+            return
+        if found is None or found.uid != held.uid or _is_released(found):
+            log.warning("%s is lost: the allocation has ended", held.name)
             self._lost.set()
+        elif found.token != held.token and found.lease != self._lease.id:
+            self._taken_over_at = read_at
 
     async def _recover(self) -> None:
-        """Retries until the allocation is on a new lease, or is known to be lost."""
+        """Decides whether the end of the lease is a loss. A takeover may have preceded it."""
         # `RuntimeError`: the client was closed.
         with contextlib.suppress(RuntimeError):
-            while self._outlives_lease():
-                try:
-                    return await self._confirm_on_new_lease()
-                except errors.PortwardenError as error:
-                    if _proves_loss(error):
-                        log.warning("%s is lost: %s", self.allocation.name, error)
-                        return self._lost.set()
-                    log.debug("cannot confirm %s again yet: %s", self.allocation.name, error)
-                    await self._core._caller.transport.sleep(RETRY_DELAY)
+            if self._outlives_lease():
+                return await self._replace_lease()
+            await self._check()
+            if self._taken_over_at is None:
+                return self._lost.set()
+            await self._check_and_follow()
+
+    async def _replace_lease(self) -> None:
+        """Retries until the allocation is on a new lease, has another holder, or is lost."""
+        while self._outlives_lease():
+            try:
+                return await self._confirm_on_new_lease()
+            except errors.TakenOver:
+                self._taken_over_at = clock()
+                return await self._check_and_follow()
+            except errors.PortwardenError as error:
+                if _proves_loss(error):
+                    log.warning("%s is lost: %s", self.allocation.name, error)
+                    return self._lost.set()
+                log.debug("cannot confirm %s again yet: %s", self.allocation.name, error)
+                await self._core._caller.transport.sleep(RETRY_DELAY)
 
     async def _confirm_on_new_lease(self) -> None:
         core = self._core
@@ -257,6 +318,7 @@ class AsyncHeld(Generic[E]):
 
         self.allocation = replace(self.allocation, lease=self._lease.id)
         self.allocation = await core.confirm(replace(self.allocation, version=0))
+        self._lease._on_renewal = self._handle_renewal
         self._lease._on_end = self._handle_end_of_lease
         if self._lease._until <= clock() and not self._has_ended:
             # The new lease may have ended too. The keeper then reports that again.
@@ -299,7 +361,12 @@ class AsyncHeld(Generic[E]):
 def _proves_loss(error: errors.PortwardenError) -> bool:
     """Whether a failed confirmation shows that the caller no longer holds the allocation."""
     is_refused_by_state = isinstance(error, errors.Refused) and error.code == "failed_precondition"
-    return is_refused_by_state or isinstance(error, (errors.StaleToken, errors.TakenOver))
+    return is_refused_by_state or isinstance(error, errors.StaleToken)
+
+
+def _is_released(allocation: Allocation) -> bool:
+    """Whether the allocation only lingers until its GPUs are unused."""
+    return allocation.stop is not None and allocation.stop.cause in ("RELEASED", "FORCED")
 
 
 def _on_own_worker(claim: Claim) -> Claim:

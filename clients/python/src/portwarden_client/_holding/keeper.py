@@ -55,6 +55,7 @@ class Lease(Generic[E]):
         self.id = id
         self._owner = os.getpid()
         self._has_ended = False
+        self._on_renewal: Callable[[], None] = lambda: None
         self._on_end: Callable[[], None] = lambda: None
         self._renewed(sent_at, ttl)
         self.lost = transport.expiring_event(lambda: self._until - clock())
@@ -62,7 +63,8 @@ class Lease(Generic[E]):
     def _renewed(self, sent_at: float, ttl: float) -> None:
         """Applies the response to a request that was sent at this time."""
         self._ttl = ttl
-        self._until = sent_at + ttl
+        # An early end of the lease lowers only `_until`.
+        self._until = self._renewed_until = sent_at + ttl
         self._due = sent_at + ttl / RENEWALS_PER_TTL
 
     def _ends_soon(self) -> bool:
@@ -178,6 +180,7 @@ class Keeper(Generic[E]):
     def _apply(self, lease: Lease[E], sent_at: float, ttl_ms: int) -> bool:
         if ttl_ms:
             lease._renewed(sent_at, ttl_ms / 1000)
+            lease._on_renewal()
         else:
             lease._has_ended = True
             lease._until = sent_at

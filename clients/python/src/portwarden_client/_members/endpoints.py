@@ -27,31 +27,28 @@ PAUSE_MIN, PAUSE_MAX = 0.05, 1.0
 
 
 def parse_endpoints(endpoints: str | Sequence[str], need_tls: bool) -> tuple[str, list[str]]:
-    """Returns the scheme of all endpoints, and each endpoint as `host:port` or `unix:PATH`."""
-    given = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+    """Returns the scheme of all endpoints, and each endpoint as `host:port` or `unix:PATH`.
+
+    Credentials turn TLS on, whatever the schemes are.
+    """
+    items = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+    given = [item.strip() for item in items if item.strip()]
     if any(endpoint.startswith(UNIX) for endpoint in given):
         if len(given) != 1 or not given[0].startswith(f"{UNIX}/"):
             raise ValueError(f"endpoints {given!r}: a socket must be unix:/PATH, without others")
-        return "unix", list(given)
+        return "unix", given
 
     schemes, names = set(), []
     for endpoint in given:
-        has_scheme = "://" in endpoint
-        url = urlsplit(
-            endpoint if has_scheme else f"{'https' if need_tls else 'http'}://{endpoint}"
-        )
+        url = urlsplit(endpoint if "://" in endpoint else f"http://{endpoint}")
         try:
             is_valid = url.scheme in ("http", "https") and url.hostname and url.port
         except ValueError:
             is_valid = False
         if not is_valid or url.path.strip("/") or url.query or "@" in url.netloc:
             raise ValueError(f"endpoint {endpoint!r} must be host:port or http(s)://host:port")
-        if need_tls and url.scheme == "http":
-            raise ValueError(
-                f"endpoint {endpoint!r} must use https, because of the certificate or access token"
-            )
 
-        schemes.add(url.scheme)
+        schemes.add("https" if need_tls else url.scheme)
         names.append(url.netloc)
 
     if len(schemes) != 1:
@@ -176,6 +173,18 @@ class Rotation:
     def untried(self) -> list[str]:
         """The endpoints that were not tried in this round, beginning with the current one."""
         return (self._round[self._at :] + self._round[: self._at])[: self.size - self._tried]
+
+    @property
+    def saves_time_to_reconnect(self) -> bool:
+        """Whether the first round must leave time for a new connection to the only configured
+        endpoint. That may be a load balancer, which then chooses another node."""
+        has_one_address = len(self._endpoints.configured) == 1 and not self._endpoints.socket
+        return has_one_address and self._rounds == 0
+
+    @property
+    def shares(self) -> int:
+        """The number of attempts that divide the remaining time."""
+        return max(len(self.untried), 2 if self.saves_time_to_reconnect else 1)
 
     @property
     def has_round_failed(self) -> bool:

@@ -9,6 +9,8 @@ A shared request is only the first attempt of its calls, and `Caller` retries ea
 
 - Each call gets the response or the error that its own request would have got.
 - If the node refuses a batch as a whole, no command has run, and each call is sent alone.
+- A node of 0.8.0 sends the details of a command's error only as protobuf. If its code shows that
+  the command has changed nothing, the call is sent alone to get them.
 - A call that is cancelled before the request is written is left out of it.
 """
 
@@ -17,16 +19,14 @@ from __future__ import annotations
 import asyncio
 import functools
 import math
-import time
 import uuid
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from .. import errors
-from .batch_errors import batch_problem
 from .pool import Body
-from .status import NotDone, Uncertain, classify
+from .status import NotDone, Problem, Uncertain, classify
 
 Message = dict[str, Any]
 Send = Callable[[str, Body, float], Awaitable[Message]]
@@ -37,6 +37,8 @@ CALL_MAX_BYTES = 2048
 """A larger call is sent alone."""
 BATCH_MAX_BYTES = 60_000
 """With the JSON around its calls, a batch stays below the 64 KiB that a Unix account can send."""
+REQUESTS_MAX = 16
+"""While the batcher has this many requests in flight, further calls wait for their turn alone."""
 
 COMMANDS = {
     "Allocator/Allocate": "allocate",
@@ -50,6 +52,12 @@ COMMANDS = {
 READS = {"Cluster/ListMembers", "Allocator/List"}
 """A new or idle client sends these before a command. Equal requests share one response, which is
 never stale, because the request is sent after all of its calls have begun."""
+CODES_WITHOUT_EFFECT = {3, 5, 6, 7, 8, 9, 11, 14, 16}
+"""The values of `google.rpc.Code` that a node gives to a command only if it has changed nothing."""
+
+
+class SendAlone(NotDone):
+    """The call has changed nothing, and needs a request of its own."""
 
 
 @dataclass
@@ -62,8 +70,7 @@ class RequestId:
 class _Call(NamedTuple):
     body: bytes
     limit: float
-    result: asyncio.Future[Message | None]
-    """None: the call must be sent alone."""
+    result: asyncio.Future[Message]
 
 
 @dataclass
@@ -74,7 +81,7 @@ class _Group:
     calls: list[_Call] = field(default_factory=list)
     size_bytes: int = 0
     waiting: int = 0
-    task: asyncio.Task[list[Message] | None] = field(init=False)
+    task: asyncio.Task[list[Message]] = field(init=False)
 
     def has_room_for(self, body: bytes) -> bool:
         return len(self.calls) < CALLS_MAX and self.size_bytes + len(body) <= BATCH_MAX_BYTES
@@ -85,6 +92,12 @@ class Batcher:
         self._paths = {*COMMANDS, *READS}
         self._open: dict[object, _Group] = {}
         self._in_flight = 0
+        self._requests = 0
+
+    def accepts(self, path: str, request: Message) -> bool:
+        """Whether a call can be passed to `send` now."""
+        adopts = any("adopt" in claim for claim in request.get("claims", ()))
+        return path in self._paths and not adopts and self._requests < REQUESTS_MAX
 
     async def send(
         self,
@@ -97,28 +110,21 @@ class Batcher:
         limit: float,
     ) -> Message:
         """Returns the response to a request, or raises `NotDone`, `Uncertain` or `Refused`."""
-        adopts = any("adopt" in claim for claim in request.get("claims", ()))
-        if path not in self._paths or adopts or len(body) > CALL_MAX_BYTES:
-            return await send(path, lambda: body, limit)
+        if len(body) > CALL_MAX_BYTES:
+            raise SendAlone("the call is too large to share a request")
 
         self._in_flight += 1
         try:
             if self._in_flight > 1:
-                began = time.monotonic()
                 result = await self._join(send, request_id, endpoint, path, body, limit)
-                if result is not None:
-                    return result if path in READS else _answer(result, path, "token" in request)
-                spent = time.monotonic() - began
-                if spent > limit / 2:
-                    raise NotDone("too little time was left to send the request")
-                limit -= spent
+                return result if path in READS else _answer(result, path, "token" in request)
             return await send(path, lambda: body, limit)
         finally:
             self._in_flight -= 1
 
     async def _join(
         self, send: Send, request_id: RequestId, endpoint: str, path: str, body: bytes, limit: float
-    ) -> Message | None:
+    ) -> Message:
         loop = asyncio.get_running_loop()
         # The shortest limit ends the request, so the limits of a group differ by less than half.
         _, magnitude = math.frexp(limit)
@@ -128,6 +134,7 @@ class Batcher:
             group = self._open[key] = _Group(request_id.value)
             group.task = loop.create_task(self._send_group(send, path, key, group))
             group.task.add_done_callback(functools.partial(self._finish, key, group))
+            self._requests += 1
 
         request_id.value = group.request_id
         call = _Call(body, limit, loop.create_future())
@@ -142,10 +149,8 @@ class Batcher:
             if not group.waiting:
                 group.task.cancel()
 
-    async def _send_group(
-        self, send: Send, path: str, key: object, group: _Group
-    ) -> list[Message] | None:
-        """Returns one result for each call of the group. None: they must be sent alone."""
+    async def _send_group(self, send: Send, path: str, key: object, group: _Group) -> list[Message]:
+        """Returns one result for each call of the group."""
 
         def batch() -> bytes:
             group.calls = [call for call in group.calls if not call.result.cancelled()]
@@ -155,19 +160,19 @@ class Batcher:
 
         await asyncio.sleep(0)
         self._seal(key, group)
-        if len(group.calls) == 1:
-            return None
-
         limit = min(call.limit for call in group.calls)
+        if path in READS:
+            return [await send(path, lambda: group.calls[0].body, limit)] * len(group.calls)
+        if len(group.calls) == 1:
+            return [{COMMANDS[path]: await send(path, lambda: group.calls[0].body, limit)}]
+
         try:
-            if path in READS:
-                return [await send(path, lambda: group.calls[0].body, limit)] * len(group.calls)
             results = (await send("Allocator/Batch", batch, limit)).get("results")
         except errors.Refused as refused:
             # A reader may call `Get` but not `Batch`, and the node logs each denial.
             if refused.code == "permission_denied":
                 self._paths.discard(path)
-            return None
+            raise SendAlone(str(refused)) from refused
 
         if not isinstance(results, list) or len(results) != len(group.calls) or None in results:
             raise Uncertain("the response does not have one result for each command")
@@ -178,25 +183,44 @@ class Batcher:
         if self._open.get(key) is group:
             del self._open[key]
 
-    def _finish(self, key: object, group: _Group, task: asyncio.Task[list[Message] | None]) -> None:
+    def _finish(self, key: object, group: _Group, task: asyncio.Task[list[Message]]) -> None:
         self._seal(key, group)
+        self._requests -= 1
         error = Uncertain("the request was cancelled") if task.cancelled() else task.exception()
-        results = None if error else task.result()
         for index, call in enumerate(group.calls):
             if call.result.cancelled():
                 continue
             if error:
                 call.result.set_exception(error)
             else:
-                call.result.set_result(results[index] if results else None)
+                call.result.set_result(task.result()[index])
 
 
 def _answer(result: Message, path: str, has_token: bool) -> Message:
     """Returns the response in a `BatchResult`, or raises its error."""
     try:
         if "error" in result:
-            raise classify(batch_problem(result["error"]), has_token)
+            raise classify(_problem(result["error"]), has_token)
         answer: Message = result[COMMANDS[path]]
     except (LookupError, TypeError, ValueError, AttributeError) as error:
         raise Uncertain(f"cannot decode the result: {error!r}") from error
     return answer
+
+
+def _problem(error: Message) -> Problem:
+    """Reads a `BatchError`."""
+    if "summary" not in error and error["code"] in CODES_WITHOUT_EFFECT:
+        raise SendAlone(error["message"])
+    if "summary" not in error:
+        raise Uncertain(error["message"])
+
+    summary = error["summary"]
+    return Problem(
+        code=summary["code"],
+        text=error["message"],
+        reason=summary["reason"],
+        metadata=summary["metadata"],
+        preconditions=summary["preconditions"],
+        resource_type=summary["resourceType"],
+        retry_delay=int(summary["retryDelayMs"]) / 1000 or None,
+    )

@@ -13,6 +13,7 @@ import functools
 import json
 import logging
 import time
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
@@ -34,12 +35,12 @@ from ..types import (
     WorkerUsage,
     decode,
 )
-from .batch import Batcher, Message, RequestId
+from .batch import Batcher, Message, RequestId, SendAlone
 from .credentials import Credentials
 from .http import Broken, NotSent, Reply, Server
 from .pool import Body
 from .runtime import AsyncTransport, Transport, Work
-from .status import NotDone, OtherCluster, Replaced, Uncertain, read_reply
+from .status import NotDone, NotFromNode, OtherCluster, Replaced, Uncertain, read_reply
 
 T = TypeVar("T")
 E = TypeVar("E")
@@ -223,6 +224,10 @@ HISTORY_SUM = Method("History/Sum", Effect.READ, HistoryResponse)
 MEMBERS = Method("Cluster/ListMembers", Effect.READ, MembersResponse)
 
 
+class _NoTurn(Exception):
+    """The deadline has passed while the call waited for its turn."""
+
+
 class Caller(Generic[E]):
     """Sends the requests of a client to its endpoints."""
 
@@ -274,17 +279,32 @@ class Caller(Generic[E]):
         request_id = RequestId()
         rotation = Rotation(self.endpoints)
         failures: dict[str, str] = {}
+        may_share = True
 
         while time.monotonic() < deadline:
+            # Only the first attempt can share a request.
+            is_shared = may_share and self._can_share(method, request)
+            may_share = False
+            # Long polls have a limit of their own, and a renewal must not wait behind a burst.
+            needs_turn = not (is_shared or delay or method is LEASE_KEEP_ALIVE)
+
             requested_pause = None
             try:
-                await self.find(rotation, deadline, failures)
-                # The endpoints of a round share the time, because one of them may be cut off.
-                left = deadline - time.monotonic()
-                limit = min(left / len(rotation.untried), ATTEMPT_TIMEOUT) + delay
-                response = await self.attempt(
-                    rotation.endpoint, method, request, limit, request_id, is_retry=bool(failures)
-                )
+                async with self._turn(deadline, needs_turn):
+                    if not failures:
+                        rotation = Rotation(self.endpoints)  # another call may have moved on
+                    await self.find(rotation, deadline, failures)
+                    # The attempts of a round share the time, because an endpoint may be cut off.
+                    left = deadline - time.monotonic()
+                    limit = min(left / rotation.shares, ATTEMPT_TIMEOUT) + delay
+                    response = await self.attempt(
+                        rotation.endpoint, method, request, limit, request_id, is_shared
+                    )
+            except SendAlone:
+                continue
+            except _NoTurn:
+                failures[""] = "the other calls of this client have left no time for this one"
+                break
             except errors.Refused as refused:
                 self.answered(rotation)
                 if uncertain and not _is_conclusive(method.effect, refused):
@@ -318,6 +338,25 @@ class Caller(Generic[E]):
         what = "no node accepted the request" if has_answer else "cannot reach any node"
         raise errors.Unavailable(f"{what}: {why}")
 
+    def _can_share(self, method: Method[Any], request: dict[str, Any]) -> bool:
+        return self._batcher is not None and self._batcher.accepts(method.path, request)
+
+    @contextlib.asynccontextmanager
+    async def _turn(self, deadline: float, is_needed: bool) -> AsyncIterator[None]:
+        """Limits the connections of the client. The wait does not count against any node."""
+        if not is_needed:
+            yield
+            return
+
+        limit = deadline - time.monotonic() - ATTEMPT_TIME_MIN
+        end_turn = await self.transport.wait_for_turn(limit)
+        if end_turn is None:
+            raise _NoTurn
+        try:
+            yield
+        finally:
+            end_turn()
+
     async def attempt(
         self,
         endpoint: str,
@@ -325,7 +364,7 @@ class Caller(Generic[E]):
         request: dict[str, Any],
         limit: float,
         request_id: RequestId | None = None,
-        is_retry: bool = False,
+        is_shared: bool = False,
     ) -> T:
         """Sends a request to one endpoint, once. Raises `NotDone`, `Uncertain` or `Refused`."""
         if limit <= 0:
@@ -333,16 +372,19 @@ class Caller(Generic[E]):
         body = json.dumps(request).encode()
         request_id = request_id or RequestId()
         send = functools.partial(self._send, endpoint, request_id.value, "token" in request)
-        if self._batcher is None or is_retry:
-            message = await send(method.path, lambda: body, limit)
-        else:
-            message = await self._batcher.send(
-                send, request_id, endpoint, method.path, request, body, limit
-            )
         try:
-            return decode(method.response, message)
-        except (TypeError, ValueError, AttributeError) as error:
-            raise Uncertain(f"cannot decode the response: {error}") from error
+            if self._batcher is not None and is_shared:
+                message = await self._batcher.send(
+                    send, request_id, endpoint, method.path, request, body, limit
+                )
+            else:
+                message = await send(method.path, lambda: body, limit)
+            return _decode_response(method, message)
+        except (NotDone, Uncertain) as error:
+            # A node that requests a pause is only busy, and new connections would add to its load.
+            if not (isinstance(error, SendAlone) or getattr(error, "pause", None)):
+                self.transport.retire(self.server(endpoint).authority)
+            raise
 
     async def _send(
         self, endpoint: str, request_id: str, has_token: bool, path: str, body: Body, limit: float
@@ -369,6 +411,9 @@ class Caller(Generic[E]):
         self.endpoints.record(endpoint, True)
         try:
             return read_reply(reply, has_token)
+        except NotFromNode:
+            self.endpoints.record(endpoint, False)
+            raise
         except Replaced as error:
             # A replaced node counts as unreachable, so that the client never prefers it.
             self.endpoints.record(endpoint, False)
@@ -406,7 +451,8 @@ class Caller(Generic[E]):
             return
 
         why: dict[str, str] = {}
-        limit = min(deadline - time.monotonic(), ATTEMPT_TIMEOUT)
+        left = deadline - time.monotonic()
+        limit = min(left / 2 if rotation.saves_time_to_reconnect else left, ATTEMPT_TIMEOUT)
         asks: list[Work[str]]
         asks = [functools.partial(self._ask, one, limit, why) for one in rotation.untried]
         if self.endpoints.saved_members().endpoints:
@@ -435,8 +481,9 @@ class Caller(Generic[E]):
 
         `cluster_id`: the endpoint counts only if it belongs to this cluster or its successor.
         """
+        request = {"endpointsOnly": True}
         try:
-            response = await self.attempt(endpoint, MEMBERS, {"endpointsOnly": True}, limit)
+            response = await self.attempt(endpoint, MEMBERS, request, limit, is_shared=True)
         except (NotDone, Uncertain, errors.Refused, RuntimeError) as error:
             # `RuntimeError`: the client was closed meanwhile.
             why[endpoint] = str(error)
@@ -512,6 +559,16 @@ class Caller(Generic[E]):
 
     async def _refresh_members(self, endpoint: str) -> None:
         await self._ask(endpoint, ATTEMPT_TIMEOUT, {})
+
+
+def _decode_response(method: Method[T], message: Message) -> T:
+    # A gateway can send JSON with the status 200, which must not pass for an empty response.
+    if hasattr(method.response, "revision") and "revision" not in message:
+        raise NotFromNode("the response has no revision, so it does not come from a node")
+    try:
+        return decode(method.response, message)
+    except (TypeError, ValueError, AttributeError) as error:
+        raise Uncertain(f"cannot decode the response: {error}") from error
 
 
 def _is_conclusive(effect: Effect, refused: errors.Refused) -> bool:

@@ -22,7 +22,9 @@ class Pool:
         self._new = new
         self._lock = threading.Lock()
         self._idle: list[tuple[float, Connection]] = []
-        self._all: set[Connection] = set()
+        # The time at which each connection was opened, and that of each server's last failure.
+        self._all: dict[Connection, float] = {}
+        self._failed_at: dict[str, float] = {}
         self._is_closed = False
 
     async def post(
@@ -31,9 +33,9 @@ class Pool:
         self._check_open()
         connection = self._take_idle(server)
         if connection is None:
-            connection = self._new(server)
+            connection, began = self._new(server), time.monotonic()
             await connection.connect(limit)
-            self._all.add(connection)
+            self._all[connection] = began
 
         try:
             self._check_open()
@@ -47,6 +49,13 @@ class Pool:
         with self._lock:
             self._idle.append((time.monotonic(), connection))
         return reply
+
+    def retire(self, authority: str) -> None:
+        """Stops reusing the current connections to a server. Their requests in flight continue.
+
+        Behind a load balancer, only a new connection can reach another node.
+        """
+        self._failed_at[authority] = time.monotonic()
 
     def close(self) -> None:
         self._is_closed = True
@@ -64,11 +73,13 @@ class Pool:
             for index in reversed(range(len(self._idle))):
                 if self._idle[index][1].server == server:
                     _, connection = self._idle.pop(index)
-                    if connection.is_reusable():
+                    opened_at = self._all.get(connection, 0)
+                    is_retired = opened_at < self._failed_at.get(server.authority, 0)
+                    if not is_retired and connection.is_reusable():
                         return connection
                     self._discard(connection)
         return None
 
     def _discard(self, connection: Connection) -> None:
-        self._all.discard(connection)
+        self._all.pop(connection, None)
         connection.close()

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Literal, Optional, Protocol, TypeVar, cast
 
-from .http import AsyncConnection, BlockingConnection, Connection, NotSent, Reply, Server, timeout
+from .http import AsyncConnection, BlockingConnection, Connection, Reply, Server, timeout
 from .pool import Body, Pool
 
 T = TypeVar("T")
@@ -26,8 +26,9 @@ E_co = TypeVar("E_co", covariant=True)
 Work = Callable[[], Coroutine[Any, Any, Optional[T]]]
 Background = Callable[[], Coroutine[Any, Any, None]]
 
-REQUESTS_MAX = 100
-"""Maximum number of requests in flight. Further ones wait, at most for their timeout."""
+TURNS_MAX = 16
+"""Maximum number of calls that have a request of their own in flight. Further ones wait for their
+turn. Without a limit, the TLS handshakes of a burst would take longer than its calls."""
 WAIT_MAX = 1.0
 """Maximum time until the clock is read again, because it may jump after a suspension."""
 
@@ -39,6 +40,13 @@ class Transport(Protocol[E_co]):
         self, server: Server, path: str, headers: dict[str, str], body: Body, limit: float
     ) -> Reply:
         """Sends a request on a connection of the pool. Raises `NotSent` or `Broken`."""
+
+    def retire(self, authority: str) -> None:
+        """Lets later requests to a server open new connections."""
+
+    async def wait_for_turn(self, limit: float) -> Callable[[], None] | None:
+        """Waits in order of arrival. Returns the function that ends the turn, or `None` at the
+        time limit."""
 
     def connection(self, server: Server) -> Connection:
         """Returns a new connection outside the pool, for a response that takes long."""
@@ -86,6 +94,39 @@ def _hosts(found: Iterable[tuple[Any, ...]]) -> list[str]:
     return [f"[{host}]" if ":" in host else host for host in dict.fromkeys(hosts)]
 
 
+class _Turns:
+    """A fair semaphore. With that of `threading`, busy threads can starve those that wait."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        # The first `TURNS_MAX` events are set.
+        self._queue: list[threading.Event] = []
+
+    def wait(self, limit: float) -> Callable[[], None] | None:
+        turn = threading.Event()
+        end = functools.partial(self._leave, turn)
+        try:
+            with self._lock:
+                self._queue.append(turn)
+                self._admit()
+            if turn.wait(min(limit, threading.TIMEOUT_MAX)):
+                return end
+        except BaseException:
+            end()
+            raise
+        end()
+        return None
+
+    def _leave(self, turn: threading.Event) -> None:
+        with self._lock, contextlib.suppress(ValueError):
+            self._queue.remove(turn)
+            self._admit()
+
+    def _admit(self) -> None:
+        if self._queue:
+            self._queue[:TURNS_MAX][-1].set()
+
+
 class BlockingTransport:
     def __init__(self) -> None:
         self.reset()
@@ -93,17 +134,18 @@ class BlockingTransport:
     def reset(self) -> None:
         self._woken = threading.Event()
         self._pool = Pool(BlockingConnection)
-        self._permits = threading.Semaphore(REQUESTS_MAX)
+        self._turns = _Turns()
 
     async def post(
         self, server: Server, path: str, headers: dict[str, str], body: Body, limit: float
     ) -> Reply:
-        if not self._permits.acquire(timeout=limit):
-            raise NotSent("no connection in time")
-        try:
-            return await self._pool.post(server, path, headers, body, limit)
-        finally:
-            self._permits.release()
+        return await self._pool.post(server, path, headers, body, limit)
+
+    def retire(self, authority: str) -> None:
+        self._pool.retire(authority)
+
+    async def wait_for_turn(self, limit: float) -> Callable[[], None] | None:
+        return self._turns.wait(limit)
 
     def connection(self, server: Server) -> Connection:
         return BlockingConnection(server)
@@ -163,7 +205,7 @@ class BlockingTransport:
 
 class AsyncTransport:
     _woken: asyncio.Event
-    _permits: asyncio.Semaphore
+    _turns: asyncio.Semaphore
 
     def __init__(self) -> None:
         self.reset()
@@ -176,24 +218,29 @@ class AsyncTransport:
     async def post(
         self, server: Server, path: str, headers: dict[str, str], body: Body, limit: float
     ) -> Reply:
+        self._use_running_loop()
+        return await self._pool.post(server, path, headers, body, limit)
+
+    def retire(self, authority: str) -> None:
+        self._pool.retire(authority)
+
+    async def wait_for_turn(self, limit: float) -> Callable[[], None] | None:
+        self._use_running_loop()
+        turns = self._turns
+        try:
+            async with timeout(limit if turns.locked() else None):
+                await turns.acquire()
+        except asyncio.TimeoutError:
+            return None
+        return turns.release
+
+    def _use_running_loop(self) -> None:
+        """Connections and events work only in the event loop that created them."""
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
-            # Connections and events work only in the event loop that created them.
             self.reset()
             self._loop, self._woken = loop, asyncio.Event()
-            self._permits = asyncio.Semaphore(REQUESTS_MAX)
-
-        permits = self._permits
-        try:
-            async with timeout(limit if permits.locked() else None):
-                await permits.acquire()
-        except asyncio.TimeoutError:
-            raise NotSent("no connection in time") from None
-
-        try:
-            return await self._pool.post(server, path, headers, body, limit)
-        finally:
-            permits.release()
+            self._turns = asyncio.Semaphore(TURNS_MAX)
 
     def connection(self, server: Server) -> Connection:
         return AsyncConnection(server)

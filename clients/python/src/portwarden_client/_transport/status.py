@@ -7,21 +7,20 @@ Errors are JSON objects `{"code", "message", "details"}`, as in `docs/guides/htt
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
+from .. import _error_keys as keys
 from .. import errors
 from .http import Reply
 
 DOMAIN = "portwarden"
 """The domain of the reasons that portwarden itself sends, and not a proxy."""
 
-_CODES = {400: "internal", 401: "unauthenticated", 403: "permission_denied", 404: "unimplemented"}
-"""The codes for responses without a JSON object. Other statuses mean `unavailable`."""
-_UNCERTAIN = {"unknown", "internal", "canceled", "deadline_exceeded", "unavailable", "data_loss"}
 _NOT_SERVED = (
-    "the server does not implement this method; check that the endpoint is the `serve --listen` "
-    "address of a node, and upgrade all nodes that are older than this client"
+    "check that the endpoint is the `serve --listen` address of a node, and upgrade all nodes "
+    "that are older than this client"
 )
 
 
@@ -57,6 +56,23 @@ class Uncertain(Exception):
     """The change may or may not have been made."""
 
 
+class NotFromNode(Uncertain):
+    """The response is that of a gateway, or of another server."""
+
+
+@dataclass(frozen=True)
+class Problem:
+    """The error of a node, with the parts of its details that the client needs."""
+
+    code: str
+    text: str
+    reason: str = ""
+    metadata: Mapping[str, str] = field(default_factory=dict)
+    preconditions: Collection[str] = ()
+    resource_type: str = ""
+    retry_delay: float | None = None
+
+
 def read_reply(reply: Reply, has_token: bool) -> dict[str, Any]:
     """Returns the message in a response.
 
@@ -64,60 +80,76 @@ def read_reply(reply: Reply, has_token: bool) -> dict[str, Any]:
     """
     try:
         message = json.loads(reply.body)
-        if not isinstance(message, dict):
-            raise ValueError("it is not a JSON object")
-    except ValueError as error:
-        if reply.status == 200:
-            raise Uncertain(f"cannot decode the response: {error}") from error
-        code = _CODES.get(reply.status, "unavailable")
-        message = {"code": code, "message": f"the server returned HTTP status {reply.status}"}
-    if reply.status == 200:
-        return message
-    raise classify(message, has_token)
+        if reply.status == 200 and isinstance(message, dict):
+            return message
+        problem = read_problem(message)
+    except (LookupError, TypeError, ValueError, AttributeError) as error:
+        why = f"HTTP status {reply.status} without a response of a node"
+        raise NotFromNode(f"{why}; {_NOT_SERVED}" if reply.status == 404 else why) from error
+    raise classify(problem, has_token)
 
 
-def classify(problem: dict[str, Any], has_token: bool) -> NotDone | Uncertain | errors.Refused:
-    """Converts an error of a node to an exception."""
-    code = str(problem.get("code", "unknown"))
-    text = str(problem.get("message", ""))
-    details = dict(_details(problem))
+def read_problem(error: Mapping[str, Any]) -> Problem:
+    """Reads the JSON of an error. It fails unless that has all the fields that a node sends."""
+    if not (isinstance(error["code"], str) and isinstance(error["details"], list)):
+        raise TypeError("the error does not have the form of a node's")
+
+    details = {one["type"].rpartition(".")[2]: one.get("debug") or {} for one in error["details"]}
     info = details.get("ErrorInfo", {})
-    reason = info.get("reason", "") if info.get("domain") == DOMAIN else ""
-    pause = _seconds(details.get("RetryInfo", {}).get("retryDelay"))
+    if info.get("domain") != DOMAIN:
+        info = {}
+    violations = details.get("PreconditionFailure", {}).get("violations", [])
+    return Problem(
+        code=error["code"],
+        text=str(error["message"]),
+        reason=str(info.get("reason", "")),
+        metadata=dict(info.get("metadata", {})),
+        preconditions={violation.get("type", "") for violation in violations},
+        resource_type=details.get("ResourceInfo", {}).get("resourceType", ""),
+        retry_delay=_seconds(details.get("RetryInfo", {}).get("retryDelay")),
+    )
 
-    if reason == "NOT_READY" and "replaced_cluster" in info.get("metadata", {}):
-        return Replaced(text, info["metadata"]["replaced_cluster"])
-    if reason == "NOT_READY" and "other_cluster" in info.get("metadata", {}):
-        facts = info["metadata"]
-        return OtherCluster(text, facts["other_cluster"], facts.get("endpoint", ""))
+
+def classify(problem: Problem, has_token: bool) -> NotDone | Uncertain | errors.Refused:
+    """Converts an error to an exception, by the table in `docs/guides/grpc.md`."""
+    text, reason, facts = problem.text, problem.reason, problem.metadata
+    if reason == "NOT_READY" and keys.REPLACED_CLUSTER in facts:
+        return Replaced(text, facts[keys.REPLACED_CLUSTER])
+    if reason == "NOT_READY" and keys.OTHER_CLUSTER in facts:
+        return OtherCluster(text, facts[keys.OTHER_CLUSTER], facts.get(keys.ENDPOINT, ""))
     if reason in ("NOT_READY", "NOT_EXECUTED", "NOT_LEADER"):
         return NotDone(text)
     if reason == "OVERLOADED":
-        return NotDone(text, pause)
-    if code == "unimplemented":
-        return NotDone(_NOT_SERVED)
-    if reason == "OUTCOME_UNKNOWN" or (code in _UNCERTAIN and reason != "PORTS_CLOSING"):
-        return Uncertain(info.get("metadata", {}).get("why") or text)
-    # A node sends these codes only with a reason.
-    if code in ("aborted", "resource_exhausted") and not reason:
-        return Uncertain(text)
+        return NotDone(text, problem.retry_delay)
+    if problem.code == "unimplemented":
+        return NotDone(f"the server does not implement this method; {_NOT_SERVED}")
+    if not _is_refusal(problem):
+        return Uncertain(facts.get(keys.WHY) or text)
 
-    # Every other status is a refusal.
-    violations = details.get("PreconditionFailure", {}).get("violations", [])
-    preconditions = {violation.get("type", "") for violation in violations}
-    missing = details.get("ResourceInfo", {}).get("resourceType") if code == "not_found" else None
-    has_ended = has_token and missing == "allocation"
+    refused = _kind_of_refusal(problem, has_token)
+    return refused(text, problem.code, reason, facts, problem.preconditions, problem.retry_delay)
 
-    refused: type[errors.Refused]
-    if reason == "TAKEN_OVER":
-        refused = errors.TakenOver
-    elif has_ended or "TOKEN" in preconditions or reason == "UID_EXPIRED":
-        refused = errors.StaleToken
-    elif "WORKER_NOT_READY" in preconditions:
-        refused = errors.WorkerNotReady
-    else:
-        refused = _REASONS.get(reason) or _REFUSALS.get(code) or errors.Refused
-    return refused(text, code, reason, info.get("metadata"), preconditions, pause)
+
+def _is_refusal(problem: Problem) -> bool:
+    """Whether an error proves that nothing was changed."""
+    if problem.code in ("not_found", "already_exists"):
+        # A node names the object. A gateway that has no route does not.
+        return bool(problem.resource_type or problem.reason)
+    if problem.code == "failed_precondition" or problem.code in _REFUSALS:
+        return True
+    # A proxy can send any other code after the node has made the change.
+    return problem.reason in (*_REASONS, "SLOW_WATCHER", "PAGE_EXPIRED")
+
+
+def _kind_of_refusal(problem: Problem, has_token: bool) -> type[errors.Refused]:
+    is_missing = problem.code == "not_found" and problem.resource_type == "allocation"
+    if problem.reason == "TAKEN_OVER":
+        return errors.TakenOver
+    if (has_token and is_missing) or "TOKEN" in problem.preconditions:
+        return errors.StaleToken
+    if "WORKER_NOT_READY" in problem.preconditions:
+        return errors.WorkerNotReady
+    return _REASONS.get(problem.reason) or _REFUSALS.get(problem.code) or errors.Refused
 
 
 _REASONS: dict[str, type[errors.Refused]] = {
@@ -125,6 +157,7 @@ _REASONS: dict[str, type[errors.Refused]] = {
     "PORTS_CLOSING": errors.NoCapacity,
     "LOW_SPACE": errors.NoCapacity,
     "NAME_TAKEN": errors.NameTaken,
+    "UID_EXPIRED": errors.StaleToken,
     "COMPACTED": errors.HistoryLost,
     "AHEAD": errors.HistoryLost,
 }
@@ -135,12 +168,6 @@ _REFUSALS: dict[str, type[errors.Refused]] = {
     "invalid_argument": errors.InvalidRequest,
     "out_of_range": errors.InvalidRequest,
 }
-
-
-def _details(problem: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Returns each detail with its type, such as `ErrorInfo`."""
-    for detail in problem.get("details") or []:
-        yield str(detail.get("type", "")).rpartition(".")[2], detail.get("debug") or {}
 
 
 def _seconds(duration: object) -> float | None:

@@ -20,7 +20,7 @@ from .._members.endpoints import Rotation
 from .._transport.call import PATH_PREFIX, Caller
 from .._transport.http import Broken, Connection, NotSent
 from .._transport.runtime import run
-from .._transport.status import NotDone, Uncertain, classify
+from .._transport.status import NotDone, Uncertain, classify, read_problem
 from ..types import Event, decode
 
 SILENCE_MAX = 15.0
@@ -164,7 +164,7 @@ class AsyncWatch:
         try:
             data = json.loads(message["data"])
             if kind == "end":
-                problem = classify(data, has_token=False)
+                problem = classify(read_problem(data), has_token=False)
                 # The access token may have been replaced. The next stream shows that.
                 is_denied = isinstance(problem, errors.PermissionDenied)
                 raise Uncertain(str(problem)) if is_denied else problem

@@ -1,0 +1,12 @@
+"""The keys of an error's metadata that the client reads. `errors.proto` describes them."""
+
+DIFFERENCE = "difference"
+ENDPOINT = "endpoint"
+KEPT_FOR = "kept_for"
+NAME = "name"
+OTHER_CLUSTER = "other_cluster"
+REPLACED_CLUSTER = "replaced_cluster"
+REVISION = "revision"
+TICKET = "ticket"
+UID = "uid"
+WHY = "why"
