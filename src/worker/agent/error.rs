@@ -16,10 +16,10 @@ pub enum AgentError {
     #[error("worker {worker} was removed; restart this agent to register it again")]
     Removed { worker: String },
     #[error(
-        "worker {worker} belongs to an agent on machine {}, and not to this one",
+        "worker {worker} belongs to an agent on machine {} at {address}, and not to this one",
         .machine.machine_id
     )]
-    OtherMachine { worker: String, machine: v1::Identity },
+    OtherMachine { worker: String, machine: v1::Identity, address: String },
     #[error("another agent has taken over worker {worker}, on machine {}", .by.machine_id)]
     Taken { worker: String, by: v1::Identity },
 }

@@ -74,7 +74,7 @@ use self::idle::IdlePeriods;
 use self::leftover_memory::LeftoverMemory;
 use self::memory::MemoryMeter;
 use self::overdue_holds::OverdueHolds;
-pub use self::register::WorkerOptions;
+pub use self::register::{TakeOver, WorkerOptions};
 use self::sample::{Plan, SeenOpen};
 use self::slow_gpus::SlowGpus;
 use self::worker_view::WorkerView;
@@ -200,19 +200,32 @@ impl Agent {
         Ok(Agent { enforcer, node_ports, ..self })
     }
 
-    /// Registers the worker in one attempt, without reporting.
+    /// Registers the worker, without reporting. A reinstalled machine first waits up to a minute
+    /// until its old agent is declared lost.
     ///
-    /// Fails with [`AgentError::OtherMachine`] if the worker belongs to another machine, or if
-    /// another agent reports for it at the moment. In the second case, two hosts share a machine
-    /// id: one is a clone of the other, or a container on it.
+    /// At another address, this fails with [`AgentError::OtherMachine`] if the worker belongs to
+    /// another machine, or if another agent reports for it at the moment. In the second case, two
+    /// hosts share a machine id: one is a clone of the other, or a container on it.
     pub async fn register(mut self) -> Result<(), AgentError> {
         let worker = register::find(&self.client, &self.worker).await?.unwrap_or_default();
         let is_in_use = worker.phase() == v1::WorkerPhase::Ready;
-        if let Some(other) = worker.spec.and_then(|spec| spec.identity)
-            && (!other.is_same_machine(&self.identity) || is_in_use && other != self.identity)
-        {
-            return Err(AgentError::OtherMachine { worker: self.worker, machine: other });
+        let record = worker.spec.unwrap_or_default();
+
+        if let Some(other) = record.identity.clone().filter(|other| *other != self.identity) {
+            if self.options.is_reinstallation_of(&record) {
+                if is_in_use {
+                    warn!(
+                        worker = self.worker,
+                        "waiting until the previous agent is declared lost"
+                    );
+                }
+                self.wait_until_lost().await;
+            } else if is_in_use || !other.is_same_machine(&self.identity) {
+                let (worker, address) = (self.worker, record.address);
+                return Err(AgentError::OtherMachine { worker, machine: other, address });
+            }
         }
+
         self.find_capacity();
         self.find_gpus().await;
         register::attempt(&self.client, &self.worker, &self.options, &self.identity).await

@@ -11,8 +11,8 @@
 //! ranges. The agent then continues nevertheless, since its reports are needed to free that port.
 //!
 //! Two agents must not alternate on one record. While the agent of another boot or network
-//! namespace reports, the cluster refuses a new identity, and this agent waits. It does not touch
-//! the record of another machine, unless it was started with `--take-over`.
+//! namespace reports, the cluster refuses a new identity, and this agent waits. [`TakeOver`]
+//! decides whether it touches the record of another machine.
 
 use portwarden_client::{Client, ClientError};
 use portwarden_probes::Capacity;
@@ -31,11 +31,27 @@ pub struct WorkerOptions {
     /// Replace the GPUs in the record by those that the driver shows, also those that an operator
     /// described.
     pub gpus_of_driver: bool,
-    /// Take the worker over although its record belongs to another machine.
-    pub take_over: bool,
+    pub take_over: TakeOver,
+}
+
+/// The condition under which an agent takes over a worker whose record has another machine id.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum TakeOver {
+    #[default]
+    Never,
+    /// The worker has no allocations, whose programs could still run on the other machine.
+    IfUnused,
+    /// The worker has the address in the options, which must be one of this host. The machine then
+    /// counts as reinstalled, and its allocations end as after a reboot.
+    AtOwnAddress,
 }
 
 impl WorkerOptions {
+    /// Whether this host replaces the machine in the record, whatever its machine id is.
+    pub(super) fn is_reinstallation_of(&self, record: &v1::WorkerSpec) -> bool {
+        self.take_over == TakeOver::AtOwnAddress && self.spec.address == record.address
+    }
+
     /// Takes the amounts that the flags do not name from the host.
     pub(super) fn default_to(&mut self, Capacity { cpus, memory_bytes }: Capacity) {
         if !self.fields.iter().any(|field| field == CPUS) {
@@ -89,13 +105,18 @@ pub async fn attempt(
     fields.retain(|field| differs(field, &record, &spec));
 
     info!(worker = name, ?fields, "updating the existing worker");
-    match record.identity {
+    match record.identity.clone() {
         Some(known) if known == *identity => {}
         Some(known) if known.is_same_machine(identity) => {
             client.worker_update(name, spec.clone(), vec![IDENTITY.into()]).await?;
         }
-        Some(machine) if !options.take_over => {
-            return Err(AgentError::OtherMachine { worker: name.into(), machine });
+        Some(old) if options.is_reinstallation_of(&record) => {
+            check_silent(client, name, &old, &record.address).await?;
+            record_reinstallation(client, name, old, identity).await?;
+        }
+        Some(machine) if options.take_over != TakeOver::IfUnused => {
+            let address = record.address;
+            return Err(AgentError::OtherMachine { worker: name.into(), machine, address });
         }
         // A machine that is new to the worker gets it only together with its settings.
         _ => {
@@ -119,6 +140,47 @@ pub async fn attempt(
             answer?;
         }
     }
+    Ok(())
+}
+
+/// Fails if the old agent of an `UNVERIFIED` worker reports. The table checks that only in the
+/// other phases.
+async fn check_silent(
+    client: &Client,
+    name: &str,
+    old: &v1::Identity,
+    address: &str,
+) -> Result<(), AgentError> {
+    let phase = find(client, name).await?.map(|worker| worker.phase());
+    if phase != Some(v1::WorkerPhase::Unverified) {
+        return Ok(());
+    }
+
+    let request = v1::ListUsageRequest { worker: name.into(), ..Default::default() };
+    if client.worker_usage(request).await?.items.iter().any(|usage| usage.agent_reports) {
+        let (worker, address) = (name.into(), address.into());
+        return Err(AgentError::OtherMachine { worker, machine: old.clone(), address });
+    }
+    Ok(())
+}
+
+/// Gives the worker to a machine with a new machine id.
+///
+/// The table refuses another machine while the worker has allocations, and recognises a machine by
+/// either of its ids. So the first request records a reboot of the old machine, and the second one
+/// the new machine id of that boot.
+async fn record_reinstallation(
+    client: &Client,
+    name: &str,
+    old: v1::Identity,
+    new: &v1::Identity,
+) -> Result<(), ClientError> {
+    let rebooted = v1::Identity { machine_id: old.machine_id, ..new.clone() };
+    for identity in [rebooted, new.clone()] {
+        let spec = v1::WorkerSpec { identity: Some(identity), ..Default::default() };
+        client.worker_update(name, spec, vec![IDENTITY.into()]).await?;
+    }
+    warn!(worker = name, "the machine id has changed; earlier allocations end as after a reboot");
     Ok(())
 }
 
@@ -275,7 +337,7 @@ mod tests {
         client.allocate(vec![testing::claim("b")]).await.unwrap();
         let options = options("h", &["ranges"]);
         let elsewhere = identity("other", "b");
-        let with_take_over = WorkerOptions { take_over: true, ..options.clone() };
+        let with_take_over = WorkerOptions { take_over: TakeOver::IfUnused, ..options.clone() };
         let refused = attempt(&client, "w", &with_take_over, &elsewhere).await;
         let refused = refused.unwrap_err().to_string();
         assert!(refused.contains("is held"), "{refused}");
@@ -304,8 +366,35 @@ mod tests {
         let me = identity("m", "b");
         let error = attempt(&client, "new", &options("", &[]), &me).await.unwrap_err();
         assert!(error.to_string().contains("machine other"), "{error}");
-        let options = WorkerOptions { take_over: true, ..options("", &[]) };
+        let options = WorkerOptions { take_over: TakeOver::IfUnused, ..options("", &[]) };
         attempt(&client, "new", &options, &me).await.unwrap();
         assert_eq!(worker(&client).await.spec.unwrap().identity, Some(me));
+    }
+
+    #[tokio::test]
+    async fn reinstalled_machine_gets_a_silent_worker_at_its_address_with_the_allocations() {
+        let (node, client) = start_node().await;
+        let (old, new) = (identity("old", "b1"), identity("new", "b2"));
+        let watched = v1::WorkerSpec { identity: Some(old.clone()), ..testing::spec() };
+        client.worker_register("w", watched.clone()).await.unwrap();
+        client.allocate(vec![testing::claim("b")]).await.unwrap();
+        let at = |address| WorkerOptions {
+            take_over: TakeOver::AtOwnAddress,
+            ..options(address, &["address"])
+        };
+        let recorded = async || find(&client, "w").await.unwrap().unwrap().spec.unwrap().identity;
+
+        let error = attempt(&client, "w", &at(&watched.address), &new).await.unwrap_err();
+        let AgentError::Call(ClientError::Refused(refused)) = &error else { panic!("{error}") };
+        assert!(refused.is_for(Precondition::AgentReports), "{error}");
+
+        let (phase, by) = (table::WorkerPhase::Lost, table::Actor::Leader(node.leader()));
+        node.apply(table::Command::SetWorkerPhase { name: "w".parse().unwrap(), phase, by }).await;
+        let error = attempt(&client, "w", &at("elsewhere"), &new).await.unwrap_err();
+        assert!(matches!(error, AgentError::OtherMachine { .. }), "{error}");
+        assert_eq!(recorded().await, Some(old));
+
+        attempt(&client, "w", &at(&watched.address), &new).await.unwrap();
+        assert_eq!(recorded().await, Some(new));
     }
 }

@@ -46,6 +46,10 @@ impl Hardware {
         Hardware { kind, first_uid: 2001, cgroup, driver: None, shared_homes: None, disk, host }
     }
 
+    pub fn replace_disk(&mut self) {
+        self.disk = Disk::new("mode=755");
+    }
+
     /// The position of the machine in its network, from 1.
     pub fn number(&self) -> u8 {
         self.host.address.octets()[3]

@@ -90,6 +90,14 @@ impl Machine {
         self.start_up("");
     }
 
+    /// Boots a machine that is off with an empty disk and a new machine id. It keeps its address
+    /// and the shared `/home`, and does not start portwarden.
+    pub fn reinstall(&mut self) {
+        self.hardware.replace_disk();
+        self.init = self.hardware.boot(&self.files);
+        self.sh("root", "tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id").ok();
+    }
+
     pub fn jobs(&self, user: &str, names: &str) -> Vec<Value> {
         serde_json::from_value(self.cli(user, &format!("jobs {names} -o json")).ok())
             .expect("an array")

@@ -1,6 +1,7 @@
 //! Setting up, monitoring and upgrading a cluster.
 
 mod machines;
+mod reinstalled;
 mod request_logs;
 mod settings;
 mod up;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden_agent::{Agent, WorkerOptions};
+use portwarden_agent::{Agent, TakeOver, WorkerOptions};
 use portwarden_daemon::agent::{Enforcement, INTERVAL, classify};
 use portwarden_daemon::logging::Logging;
 use portwarden_daemon::service::{notify_ready, stop_signals};
@@ -89,7 +89,8 @@ pub struct Args {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let (take_over, gpus_of_driver, no_gpus) = (args.take_over, args.gpus_of_driver, args.no_gpus);
+    let take_over = if args.take_over { TakeOver::IfUnused } else { TakeOver::Never };
+    let (gpus_of_driver, no_gpus) = (args.gpus_of_driver, args.no_gpus);
     let driver = Driver::new(args.nvidia_library.map(PathBuf::into_os_string));
     args.logging.start("info")?;
     let Some(worker) = args.worker else {

@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use anyhow::Context as _;
 use itertools::Itertools as _;
-use portwarden_agent::{Agent, AgentError, WorkerOptions};
+use portwarden_agent::{Agent, AgentError, TakeOver, WorkerOptions};
 use portwarden_client::Client;
 use portwarden_dialer::hosts::resolve_blocking;
 use portwarden_grpc::startup::Server;
@@ -17,7 +17,7 @@ use portwarden_listener::host_of;
 use portwarden_listener::tls::{ClientTls, MachineCertificates, NodeTls, TlsFiles};
 use portwarden_probes::Driver;
 use portwarden_probes::Linux;
-use portwarden_proto::{ms, v1};
+use portwarden_proto::{Reason, ms, v1};
 use portwarden_server::formation::Seeds;
 use portwarden_server::{ClusterStart, Credentials};
 use portwarden_storage::{DataDir, secure_dir};
@@ -62,8 +62,12 @@ fn check_dedicated(data_dir: &Path) -> anyhow::Result<()> {
 /// it.
 pub fn agent_error(error: AgentError) -> anyhow::Error {
     match error {
-        AgentError::OtherMachine { .. } => {
-            conflict(format!("{error}; pass another name with --worker"))
+        AgentError::OtherMachine { ref worker, .. } => conflict(format!(
+            "{error}; pass another name with --worker. To replace that machine, switch it off, and \
+             either pass its --address, or run `portwarden member remove {worker} --force`"
+        )),
+        AgentError::Call(ref refused) if refused.reason() == Some(Reason::AddressTaken) => {
+            conflict(format!("{error}. To continue as that worker, pass its name with --worker"))
         }
         _ => agent::classify(error),
     }
@@ -474,7 +478,9 @@ impl Machine {
         let spec = v1::WorkerSpec { address: self.host().into(), ranges, ..Default::default() };
         let fields =
             if self.stored.address.is_some() { vec!["address".into()] } else { Vec::new() };
-        let options = WorkerOptions { spec, fields, ..WorkerOptions::default() };
+        // `Machine::new` has checked that the address is one of this host.
+        let take_over = TakeOver::AtOwnAddress;
+        let options = WorkerOptions { spec, fields, take_over, ..WorkerOptions::default() };
         let host = Arc::new(Linux::new(Box::new(Driver::new(None))));
         Agent::new(client.clone(), host, self.worker(), agent::INTERVAL, options)
             .map_err(agent_error)

@@ -67,6 +67,7 @@ pub(super) fn of_worker(
     if let Some(last) = last.filter(|last| last.received.elapsed() <= lost_after) {
         usage.memory.clone_from(&last.memory);
         usage.orphan_pids.clone_from(&last.orphan_pids);
+        usage.agent_reports = true;
     }
 
     let unknown = match last.map(|last| (last, last.received.elapsed())) {

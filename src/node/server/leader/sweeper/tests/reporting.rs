@@ -117,6 +117,7 @@ async fn usage_is_unknown_without_a_recent_report() {
     is_unknown(&s, "not received a report");
     s.report(1).await;
     is_unknown(&s, "cannot read the GPUs");
+    assert!(usage_of(&s).agent_reports);
     s.sample.gpus.insert(0, gpu_use(0));
     s.report(1).await;
     let lost_after = lifecycle().worker_lost_after;
@@ -125,6 +126,7 @@ async fn usage_is_unknown_without_a_recent_report() {
     assert_eq!(usage_of(&s).age_ms, Some(millis(lost_after).0));
     tokio::time::advance(Duration::from_millis(1)).await;
     is_unknown(&s, "too old");
+    assert!(!usage_of(&s).agent_reports);
     s.report(1).await;
     let (name, by) = (s.sample.worker.clone(), Actor::Leader(LEADER));
     s.ok(Command::SetWorkerPhase { name, phase: WorkerPhase::Lost, by });
