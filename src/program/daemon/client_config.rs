@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use portwarden_client::Client;
 use portwarden_table::WorkerName;
-use portwarden_util::write_file;
+use portwarden_util::{check_replaceable, write_file};
 use serde::{Deserialize, Serialize};
 
 use crate::error::usage;
@@ -112,9 +112,7 @@ impl ClientConfig {
     /// is kept as `client.toml.old`, and the result is its new path.
     pub fn store(&self, path: &Path) -> io::Result<Option<PathBuf>> {
         let text = format!("{HEADER}{}", toml::to_string(self).map_err(io::Error::other)?);
-        if path.exists() && !path.is_file() {
-            return Err(io::Error::other("it is not a regular file"));
-        }
+        check_replaceable(path)?;
         let existing = fs::read(path).unwrap_or_default();
         if existing == text.as_bytes() {
             return Ok(None);
@@ -123,6 +121,7 @@ impl ClientConfig {
         let is_own = existing.is_empty() || existing.starts_with(HEADER.as_bytes());
         let old = (!is_own).then(|| path.with_extension("toml.old"));
         if let Some(old) = &old {
+            check_replaceable(old)?;
             fs::copy(path, old)?;
         }
         // Every user of the host may read it: it has the paths of the credentials, and no secrets.

@@ -10,7 +10,7 @@ mod token_bucket;
 mod warning;
 
 pub use background::*;
-pub use file::write_file;
+pub use file::{check_replaceable, write_file};
 pub use lock::guard;
 pub use token_bucket::TokenBucket;
 pub use warning::{REPEAT_WARNING_AFTER, RepeatedWarning};

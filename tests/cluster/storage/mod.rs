@@ -3,3 +3,4 @@
 mod backups;
 mod old_data;
 mod panics;
+mod saving;

@@ -47,7 +47,9 @@ impl Client {
     /// the next endpoint with another output from `fresh`. `progress` runs after each received
     /// piece.
     ///
-    /// The timeout of the client limits the time without progress, not the whole transfer.
+    /// The timeout of the client limits the time without progress, not the whole transfer. An
+    /// attempt continues while it receives data, but counts as progress only once it has received
+    /// more than all earlier ones.
     ///
     /// # Errors
     ///
@@ -60,7 +62,7 @@ impl Client {
         mut progress: impl FnMut(BackupSummary),
     ) -> Result<(W, BackupSummary), BackupError> {
         let mut rotation = self.rotation();
-        let mut last_progress = Instant::now();
+        let (mut last_progress, mut most_bytes) = (Instant::now(), 0);
 
         loop {
             let mut out = fresh()?;
@@ -69,8 +71,10 @@ impl Client {
                 rotation.find(Effect::Read, deadline).await.map_err(CopyError::Attempt)?;
                 let opened = self.open(methods::SNAPSHOT, rotation.endpoint(), request);
                 let mut pieces = opened.await.map_err(CopyError::Attempt)?;
-                copy(self, &mut pieces, &mut out, &mut |copied| {
-                    last_progress = Instant::now();
+                copy(self, &mut pieces, &mut out, &mut |copied: BackupSummary| {
+                    if copied.bytes > most_bytes {
+                        (last_progress, most_bytes) = (Instant::now(), copied.bytes);
+                    }
                     progress(copied);
                 })
                 .await

@@ -28,10 +28,11 @@ use crate::common::ticks::ticks;
 use crate::history::History;
 use crate::replica::Replica;
 
-/// Size of one piece of a streamed backup.
-const CHUNK_BYTES: usize = 256 << 10;
+/// Size of one piece of a streamed backup. A client sees progress only in whole pieces, so they
+/// must be small enough for a slow link.
+const CHUNK_BYTES: usize = 16 << 10;
 /// Maximum number of pieces that wait for the reader.
-const CHUNKS_AHEAD: usize = 4;
+const CHUNKS_AHEAD: usize = 64;
 /// Maximum number of backups that clients read at the same time. Each uses a thread, and keeps its
 /// copy of the table in memory.
 const READ_AT_ONCE_MAX: usize = 4;
@@ -60,11 +61,12 @@ impl ChunkWriter {
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.piece.extend_from_slice(bytes);
-        if self.piece.len() >= CHUNK_BYTES {
+        let taken = bytes.len().min(CHUNK_BYTES - self.piece.len());
+        self.piece.extend_from_slice(&bytes[..taken]);
+        if self.piece.len() == CHUNK_BYTES {
             self.send()?;
         }
-        Ok(bytes.len())
+        Ok(taken)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -210,7 +212,7 @@ mod tests {
         let writing = spawn_blocking(move || {
             let mut writer = ChunkWriter { piece: Vec::new(), out };
             loop {
-                if let Err(error) = writer.write_all(&[0; CHUNK_BYTES]) {
+                if let Err(error) = writer.write_all(&[0; CHUNK_BYTES + 1]) {
                     return error.kind();
                 }
             }

@@ -18,7 +18,7 @@ use portwarden_listener::tls::{
 };
 use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
-use portwarden_util::write_file;
+use portwarden_util::{check_replaceable, write_file};
 use serde::Serialize;
 use serde_json::json;
 
@@ -300,6 +300,10 @@ fn write_pair(
         let existing = existing.display();
         let text = format!("{existing} exists; use another --dir, or --force to replace it");
         return Err(conflict(text));
+    }
+    // A new key must not end up beside the old certificate.
+    for path in [&cert_path, &key_path] {
+        check_replaceable(path).map_err(|error| usage(format!("{}: {error}", path.display())))?;
     }
 
     let now = Duration::from_millis(wall_clock_ms());

@@ -16,6 +16,7 @@ use portwarden_daemon::restore::{
     Created, NewCluster, ScheduledBackup, Summary, check_cluster_is_down, read_backup,
 };
 use portwarden_proto::v1;
+use portwarden_util::check_replaceable;
 use tempfile::NamedTempFile;
 
 use crate::error::usage;
@@ -38,7 +39,7 @@ The backup contains every change that was acknowledged before the command
 started. Any node can serve it. The file appears under its name only after it is
 complete and checked.")]
     Save {
-        /// Path of the backup file
+        /// Path of the backup; a regular file there is replaced
         file: PathBuf,
         /// Include the history
         #[arg(long)]
@@ -148,9 +149,10 @@ fn list(dir: &Path, globals: &Globals) -> anyhow::Result<()> {
 async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<()> {
     let dir = paths::parent(file);
     let cannot = |error: std::io::Error| usage(format!("{}: {error}", file.display()));
-    if file.is_dir() {
-        return Err(usage(format!("{}: is a directory", file.display())));
+    if file == Path::new("-") {
+        return Err(usage("-: a backup cannot go to stdout; pass the path of a file"));
     }
+    check_replaceable(file).map_err(cannot)?;
     // A rename needs the same file system. Check that the directory is writable before the download
     // starts.
     NamedTempFile::new_in(dir).map_err(cannot)?;
@@ -170,6 +172,7 @@ async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<()
     temp.as_file().sync_all()?;
     // This detects an incomplete or damaged file now, and not when somebody needs it.
     let summary = Summary::read(temp.path())?;
+    check_replaceable(file).map_err(cannot)?;
     temp.persist(file)?;
     File::open(dir)?.sync_all()?;
 

@@ -239,7 +239,7 @@ impl Secret {
         let hex: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
         let text = format!("{prefix}{hex}");
         let Some(file) = file else { return Ok(Secret { text, file: None }) };
-        if file.exists() {
+        if file.symlink_metadata().is_ok() {
             return Err(conflict(format!("{} exists; use another --file", file.display())));
         }
         let temp = write_temporary(&file, &text)

@@ -3,7 +3,7 @@
 //! Only one command runs at a time. Changes that arrive meanwhile become one update.
 
 use std::ffi::OsString;
-use std::fs::{self, Metadata, Permissions};
+use std::fs::{self, Permissions};
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
@@ -14,6 +14,7 @@ use anyhow::{Context as _, ensure};
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::Serde;
 use minijinja::{AutoEscape, Environment, UndefinedBehavior, context};
+use portwarden_util::check_replaceable;
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -120,12 +121,8 @@ impl Template {
 /// Replaces a file atomically. It keeps its mode and, if this process may set them, its owner and
 /// group. Otherwise the program that reads it could lose access.
 fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
-    let old = fs::symlink_metadata(file).ok();
-    // The rename would replace the link or the device itself, such as /dev/stdout.
-    ensure!(
-        old.as_ref().is_none_or(Metadata::is_file),
-        "--to must be a regular file, and not a symbolic link, device or directory"
-    );
+    check_replaceable(file)?;
+    let old = fs::metadata(file).ok();
     let mode = Permissions::from_mode(old.as_ref().map_or(0o644, |old| old.mode() & 0o777));
     let dir = file.parent().unwrap_or(Path::new(""));
     let mut new = tempfile::Builder::new().permissions(mode.clone()).tempfile_in(dir)?;

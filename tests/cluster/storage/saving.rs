@@ -1,0 +1,72 @@
+//! `snapshot save` stores a backup or fails, and no command replaces anything but a regular file.
+
+use std::io::{self, Read as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::unix::fs::{FileTypeExt as _, symlink};
+use std::process::Command;
+use std::{fs, thread};
+
+use portwarden_runner::cli::{binary, must_run, path_text};
+use portwarden_runner::cluster::Cluster;
+use portwarden_runner::spawned::Spawned;
+
+#[test]
+fn only_a_regular_file_is_replaced() {
+    let cluster = Cluster::start(1);
+    let [file, link, pipe] = ["file", "ca.crt", "pipe"].map(|name| cluster.dir().join(name));
+    fs::write(&file, "precious").unwrap();
+    symlink(&file, &link).unwrap();
+    must_run(Command::new("mkfifo").arg(&pipe));
+
+    for path in [&link, &pipe, cluster.dir()] {
+        cluster.cli(&["snapshot", "save", &path_text(path)]).refused(2, "must be a regular file");
+    }
+    cluster.line("snapshot save -").refused(2, "cannot go to stdout");
+    let create_ca = format!("certs init --force --dir {}", cluster.dir().display());
+    cluster.line(&create_ca).refused(2, "must be a regular file");
+
+    assert!(link.is_symlink() && pipe.metadata().unwrap().file_type().is_fifo());
+    assert_eq!(fs::read_to_string(&file).unwrap(), "precious");
+    cluster.cli(&["snapshot", "save", &path_text(&file)]).ok();
+}
+
+/// Starts a proxy that closes each connection after this many bytes from the node. Returns its
+/// address.
+fn cutting_proxy(node: String, bytes: u64) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let relay = move |client: TcpStream| -> io::Result<()> {
+        let node = TcpStream::connect(&node)?;
+        thread::scope(|scope| {
+            scope.spawn(|| io::copy(&mut &client, &mut &node));
+            let _ = io::copy(&mut (&node).take(bytes), &mut &client);
+            client.shutdown(Shutdown::Both)
+        })
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let relay = relay.clone();
+            thread::spawn(move || relay(client));
+        }
+    });
+    address
+}
+
+/// gardener/etcd-backup-restore-45
+#[test]
+fn transfer_that_always_begins_anew_times_out() {
+    let cluster = Cluster::start(1);
+    cluster.worker("w", 49_999);
+    cluster.large_gang("w", "a").ok();
+    let file = path_text(&cluster.dir().join("backup"));
+    let bytes = cluster.cli(&["snapshot", "save", &file, "-o", "json"]).ok()["bytes"].as_u64();
+    fs::remove_file(&file).unwrap();
+
+    let proxy = cutting_proxy(cluster.nodes[0].client(), bytes.unwrap() * 3 / 4);
+    let mut command = Command::new(binary());
+    command.args(["snapshot", "save", &file, "--timeout", "3s"]);
+    command.args(["--endpoints", &proxy, "--only-endpoints"]);
+    let mut save = Spawned::start(&cluster, "snapshot save".into(), command);
+    assert_eq!(save.ended(), 6, "{}", save.stderr());
+    assert!(!fs::exists(&file).unwrap());
+}
