@@ -80,7 +80,7 @@ pub use dir::DataDir;
 pub use error::StoreError;
 pub use files::HISTORY_FILE;
 pub use log::{Done, ENTRY_MAX_BYTES, LogStore};
-pub use ownership::{Exposure, open_regular_file, secure_dir};
+pub use ownership::{Exposure, check_backup_dir, open_regular_file, secure_dir};
 pub use progress::Progress;
 pub use proposal::{Proposal, ProposedMember};
 pub use record::LogRecord;

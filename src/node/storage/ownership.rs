@@ -12,12 +12,17 @@
 //!
 //! The path itself may have symbolic links of trusted users, such as one to another disk.
 //!
+//! The check skips the entries of the data directory that have `backup` in their name, because
+//! operators copy, link and hand over backups. No node opens a file there that exists already, and
+//! [`check_backup_dir`] covers the directory itself.
+//!
 //! A process cannot change the permissions of a volume that a container gets. So it also trusts:
 //!
 //! - its own groups, such as the `fsGroup` of Kubernetes,
 //! - the owner and the mode of each mount point, unless it runs as root,
 //! - the owner of `/`, which is how root appears in a user namespace.
 
+use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{
@@ -78,6 +83,24 @@ pub fn secure_dir(dir: &Path) -> Result<(), StoreError> {
     Trusted::by_this_process().map_err(StoreError::io(dir, "cannot be checked"))?.secure(dir)
 }
 
+/// Checks that no other account has planted a link in place of the directory for backups.
+///
+/// # Errors
+///
+/// Fails if the path is a symbolic link of such an account, or if that is unknown.
+pub fn check_backup_dir(dir: &Path) -> io::Result<()> {
+    // With a final slash, the kernel would follow the link.
+    let entry = match dir.components().as_path().symlink_metadata() {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        entry => entry?,
+    };
+    if entry.is_symlink() && !Trusted::by_this_process()?.users.contains(&entry.uid()) {
+        let owner = entry.uid();
+        return Err(io::Error::other(format!("it is a link of the user with the id {owner}")));
+    }
+    Ok(())
+}
+
 /// Opens a file in the data directory of any user, for reading.
 ///
 /// # Errors
@@ -118,7 +141,7 @@ impl Trusted {
         }
 
         let is_empty = names_in(&dir)?.iter().all(|name| name == LOST_AND_FOUND);
-        self.secure_content(&dir, is_empty)
+        self.secure_content(&dir, is_empty, |name| name.to_string_lossy().contains("backup"))
     }
 
     /// Checks that no other account can replace an entry of the path.
@@ -153,11 +176,17 @@ impl Trusted {
         Ok(())
     }
 
-    /// Checks everything in a directory. If other accounts can write to it, this closes it first.
+    /// Checks everything in a directory, except the entries that it `skips`. If other accounts can
+    /// write to the directory, this closes it first.
     ///
     /// It closes only a directory that `is_dedicated` to a node, because a mistyped `--data-dir`
     /// must not lock the users out of `/tmp`.
-    fn secure_content(&self, dir: &Path, is_dedicated: bool) -> Result<(), StoreError> {
+    fn secure_content(
+        &self,
+        dir: &Path,
+        is_dedicated: bool,
+        skips: fn(&OsStr) -> bool,
+    ) -> Result<(), StoreError> {
         let lock = dir.join(LOCK).symlink_metadata();
         let has_own_lock = lock.is_ok_and(|lock| lock.uid() == self.own_user && lock.nlink() == 1);
         let is_dedicated = is_dedicated || has_own_lock;
@@ -172,7 +201,8 @@ impl Trusted {
                 .map_err(StoreError::io(dir, "cannot be closed to other users"))?;
         }
 
-        for name in names_in(dir)?.into_iter().filter(|name| name != LOST_AND_FOUND) {
+        for name in names_in(dir)?.into_iter().filter(|name| name != LOST_AND_FOUND && !skips(name))
+        {
             match self.secure_entry(&dir.join(name), is_dedicated) {
                 // A running node has removed the entry. The lock reports that node later.
                 Err(StoreError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {}
@@ -192,7 +222,7 @@ impl Trusted {
         }
 
         self.check_owner(path, &metadata)?;
-        if metadata.is_dir() { self.secure_content(path, is_dedicated) } else { Ok(()) }
+        if metadata.is_dir() { self.secure_content(path, is_dedicated, |_| false) } else { Ok(()) }
     }
 
     fn check_owner(&self, path: &Path, metadata: &Metadata) -> Result<(), StoreError> {
@@ -283,7 +313,9 @@ mod tests {
 
     #[test]
     fn neither_a_node_nor_a_restore_follows_a_link() {
-        for name in [LOCK, STAGING, IDENTITY, "identity.tmp", HISTORY_FILE, "log/db", "tls/a/b"] {
+        for name in
+            [LOCK, STAGING, IDENTITY, "identity.tmp", HISTORY_FILE, "log/db", "tls/backup/b"]
+        {
             for target in ["victim", "victim/file", "missing", "hard link"] {
                 let temp = tempfile::tempdir().unwrap();
                 let (dir, file) = (temp.path().join("data"), temp.path().join("victim/file"));

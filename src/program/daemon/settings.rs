@@ -164,8 +164,8 @@ impl Settings {
             };
         };
         // A missing directory is no error: it may be mounted later, and the node must not wait for
-        // it.
-        if dir.exists() && !dir.is_dir() {
+        // it. For the same reason, the target of a link does not matter here.
+        if dir.symlink_metadata().is_ok_and(|entry| !entry.is_dir() && !entry.is_symlink()) {
             return Err(usage(format!("--backup-dir: {} is not a directory", dir.display())));
         }
         let keep = self.backup_keep.unwrap_or(BACKUP_KEEP) as usize;

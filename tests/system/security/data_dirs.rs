@@ -76,3 +76,30 @@ fn service_user_restores_into_each_kind_of_volume() {
         machine.cli("alice", &format!("recover --data-dir {dir}")).ok();
     }
 }
+
+#[test]
+fn backups_can_be_copied_linked_and_handed_over() {
+    let machine = Machine::new();
+    let root = |line: &str| machine.output("root", &format!("cd /var/lib/portwarden && {line}"));
+    let wait_for_backup_in = |dir: &str| {
+        let find = format!("ls {dir}/ | grep -q '.backup$' && echo found");
+        machine.wait_for_output("root", &find, "found");
+    };
+
+    let mut up = machine.up("root", "--backup-every 1s");
+    wait_for_backup_in("/var/lib/portwarden/backups");
+    up.terminate();
+
+    root("cp -al backups /var/copy && cp -al backups backups.old && chown -R alice backups");
+    machine.up("root", "").terminate();
+
+    root("rm -r backups && mkdir /var/disk && ln -s /var/disk backups");
+    let mut up = machine.up("root", "");
+    wait_for_backup_in("/var/disk");
+    up.terminate();
+
+    root("mkdir /var/victim && ln -sfn /var/victim backups && chown -h alice backups");
+    let up = machine.up("root", "");
+    up.wait_for_stderr("it is a link of the user with the id");
+    assert_eq!(root("ls -A /var/victim"), "");
+}

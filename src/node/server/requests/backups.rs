@@ -15,6 +15,7 @@ use std::time::Duration;
 use fail::fail_point;
 use metrics::{counter, gauge};
 use portwarden_raft::{self as raft, Table};
+use portwarden_storage::check_backup_dir;
 use portwarden_table::Revision;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
@@ -124,8 +125,10 @@ const PREFIX: &str = "portwarden-";
 /// The end of the file name of a scheduled backup.
 pub const SUFFIX: &str = ".backup";
 
-/// Writes a backup file. The file gets its final name once it is complete.
+/// Writes a backup file. The file gets its final name once it is complete. The directory may belong
+/// to another account, so this only creates and renames files, which follows no link in it.
 fn write_one(dir: &Path, table: &Table, cluster: &str) -> io::Result<PathBuf> {
+    check_backup_dir(dir)?;
     std::fs::create_dir_all(dir)?;
     let mut temp = tempfile::Builder::new().prefix(".part-").tempfile_in(dir)?;
     {
