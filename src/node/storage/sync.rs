@@ -18,6 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use libc::{c_int, c_uint};
 
+use portwarden_util::stderr::{self, Stderr};
+
 use super::StoreError;
 
 /// Number of calls of our `sync_file_range`.
@@ -80,8 +82,9 @@ pub fn exit_at_once(code: c_int, why: &str) -> ! {
     if let Some(end) = INSTEAD.get() {
         end(code, why);
     }
-    // Write directly to the standard error: the log subscriber may be buffered.
-    let _ = writeln!(std::io::stderr(), "portwarden: {why}");
+    // The level of the log must not hide the reason.
+    let _ = Stderr.write_all(format!("portwarden: {why}\n").as_bytes());
+    stderr::flush();
     // SAFETY: the call does not return.
     unsafe { libc::_exit(code) }
 }

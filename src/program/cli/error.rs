@@ -30,6 +30,7 @@ use portwarden_grpc::error_json;
 use portwarden_jobs::JobError;
 use portwarden_proto::{Precondition, Reason};
 use portwarden_user::names::NameError;
+use portwarden_util::stderr::Stderr;
 use serde_json::Value;
 use tonic::{Code, Status};
 
@@ -161,7 +162,7 @@ pub fn report(error: &anyhow::Error, format: Format, verbose: bool) -> ExitCode 
     let text =
         if format == Format::Json { to_json(error).to_string() } else { describe(error, verbose) };
     // If stderr is closed, the exit code still reports the failure.
-    let _ = writeln!(Escaping(io::stderr()), "{text}");
+    let _ = Escaping(Stderr).write_all(format!("{text}\n").as_bytes());
     ExitCode::from(exit_code(error))
 }
 

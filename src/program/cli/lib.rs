@@ -270,8 +270,13 @@ pub fn main() -> ExitCode {
     };
 
     match runtime {
-        // The future is large, and each move would touch more pages of the stack.
-        Ok(runtime) => runtime.block_on(Box::pin(run(cli))),
+        Ok(runtime) => {
+            // The future is large, and each move would touch more pages of the stack.
+            let code = runtime.block_on(Box::pin(run(cli)));
+            drop(runtime);
+            portwarden_util::stderr::flush();
+            code
+        }
         Err(error) => {
             eprintln!("error: cannot start the async runtime: {error}");
             ExitCode::FAILURE

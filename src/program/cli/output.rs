@@ -18,6 +18,7 @@ use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_proto::v1::{self, holder};
 use portwarden_table::{Millis, Sizing};
+use portwarden_util::stderr::Stderr;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -61,7 +62,7 @@ pub fn quoted(word: impl AsRef<OsStr>) -> String {
 /// Prints progress or a warning on stderr, so that stdout has only results.
 pub fn note(text: &str) {
     // A closed stderr must not end the command.
-    let _ = writeln!(Escaping(io::stderr()), "note: {text}");
+    let _ = Escaping(Stderr).write_all(format!("note: {text}\n").as_bytes());
 }
 
 /// Prints `value` as JSON, or the text that `table` returns.

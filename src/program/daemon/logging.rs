@@ -1,6 +1,11 @@
 //! Sets up the log of the subcommands that keep running.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::io::Write as _;
+use std::panic::PanicHookInfo;
+
 use clap::ValueEnum;
+use portwarden_util::stderr::{self, Stderr};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level};
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
@@ -25,9 +30,25 @@ pub struct Logging {
 }
 
 impl Logging {
+    /// Starts the log of a daemon, which must keep working if nobody reads it.
     pub fn start(&self, default_level: &str) -> anyhow::Result<()> {
+        stderr::start_queue()?;
+        std::panic::set_hook(Box::new(print_panic));
         log_to_stderr(self.log_level.as_deref().unwrap_or(default_level), self.log_format)
     }
+}
+
+/// Replaces the default hook, which would wait for the reader of stderr without a limit.
+fn print_panic(panic: &PanicHookInfo<'_>) {
+    let thread = std::thread::current();
+    let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        text += &backtrace.to_string();
+    }
+
+    let _ = Escaping(Stderr).write_all(text.as_bytes());
+    stderr::flush();
 }
 
 /// The format of the log lines on stderr.
@@ -96,7 +117,7 @@ pub fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
         .with_env_filter(filter)
         // If stderr is closed, reporting the failed write would go to stderr too, and panic.
         .log_internal_errors(false)
-        .with_writer(|| Escaping(std::io::stderr()))
+        .with_writer(|| Escaping(Stderr))
         .with_ansi(false);
     let limit = RateLimit::default();
     // This fails only if the process has a subscriber already, as in tests. It is kept then.

@@ -1,11 +1,12 @@
 //! Helpers for all modules: blocking work on separate threads, mutexes that survive a panic, files
-//! that are written as a whole, and rate limits.
+//! that are written as a whole, a standard error that never blocks, and rate limits.
 
 mod background;
 mod file;
 mod lock;
 #[cfg(feature = "runtime")]
 pub mod runtime;
+pub mod stderr;
 mod token_bucket;
 mod warning;
 

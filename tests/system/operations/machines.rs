@@ -98,7 +98,7 @@ fn certificates_end_with_their_join_token_unless_the_machine_has_joined() {
     let name = admin.column("token list", "name").remove(0);
     let issued = admin.column("certs list", "join_token");
     assert_eq!(issued.iter().filter(|token| **token == name).count(), 2, "{issued:?}");
-    assert!(up.stderr().contains("issued the certificates of a new machine"), "{}", up.stderr());
+    up.wait_for_stderr("issued the certificates of a new machine");
     admin.line(&format!("token revoke {name}")).ok();
     thief.line(&stolen).refused(1, REFUSED);
     let data = thief.path("data");

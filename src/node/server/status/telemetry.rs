@@ -20,7 +20,7 @@ use portwarden_table::{
     Applied, Cause, ChangeKind, Command, Departure, Event, FEATURE_LEVEL, Millis, Origin, Outcome,
     Phase, Refusal, ReleaseReason, State, StopCause, WorkerPhase,
 };
-use portwarden_util::guard;
+use portwarden_util::{guard, stderr};
 
 use super::lag::Lags;
 use super::oldest_request;
@@ -71,6 +71,7 @@ fn describe_counters() {
         ("portwarden_keepalives_total", "Lease keepalives, by result"),
         ("portwarden_reports_total", "Reports of agents, by result"),
         ("portwarden_history_errors_total", "Failed attempts to open, read or write the history"),
+        ("portwarden_log_lines_dropped_total", "Lines dropped because stderr was read too slowly"),
         ("portwarden_backups_total", "Scheduled backups, by result"),
         ("portwarden_automatic_changes_total", "Automatic changes of the membership, by kind"),
         ("portwarden_watchers_cut_off_total", "Watchers cut off because they were too slow"),
@@ -494,6 +495,7 @@ pub(crate) async fn report(replica: Arc<Replica>, backups: Option<BackupPlan>) {
             gauge!("portwarden_table_used_ratio", &labels).set(count as f64 / most as f64);
         }
         show_lag(&raft, &mut lags, &mut shown);
+        counter!("portwarden_log_lines_dropped_total").absolute(stderr::dropped_lines());
     }
 }
 

@@ -104,11 +104,18 @@ fn print(event: Event<'_>, format: Format) -> anyhow::Result<()> {
                 "data_dir": data_dir.display().to_string(),
                 "client_config": config_path.display().to_string(),
             });
-            (json, next_steps(ready))
+            print_in_background(format, json, next_steps(ready));
+            return Ok(());
         }
     };
 
     output::print(format, &json, || text)
+}
+
+/// The agent and the socket run on the calling thread, which must not wait for a reader of stdout.
+#[expect(clippy::disallowed_methods, reason = "the runtime would wait for its own thread to end")]
+fn print_in_background(format: Format, json: serde_json::Value, text: String) {
+    std::thread::spawn(move || output::print(format, &json, || text));
 }
 
 fn describe_service(Installed { unit, is_enforced, program, copied_from }: &Installed) -> String {

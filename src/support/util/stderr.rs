@@ -1,0 +1,147 @@
+//! A standard error that never blocks its writers.
+//!
+//! A write to a full pipe waits for the reader, and would stall the timers of a node. So after
+//! [`start_queue`], writes to [`Stderr`] go into a bounded queue, which a thread empties. If the
+//! queue is full, it drops its oldest lines, because the newest ones explain an exit.
+//!
+//! `tracing-appender` drops the newest lines instead, and only the owner of its guard can flush
+//! it. Here, any thread that ends the process can call [`flush`].
+
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use tracing::warn;
+
+use crate::guard;
+
+/// The size of the queue, which is enough for about 20 000 lines.
+const QUEUE_MAX_BYTES: usize = 4 << 20;
+/// How long an exit waits for the reader.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+static QUEUE: OnceLock<Queue> = OnceLock::new();
+
+/// The standard error of this process. The queue keeps or drops each write as a whole.
+pub struct Stderr;
+
+impl Write for Stderr {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let Some(queue) = QUEUE.get() else { return io::stderr().write(bytes) };
+        queue.push(bytes.into());
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Starts the queue and its thread. Only the first call has an effect.
+#[expect(clippy::disallowed_types, reason = "the thread must outlive the runtime")]
+pub fn start_queue() -> io::Result<()> {
+    if QUEUE.set(Queue::default()).is_err() {
+        return Ok(());
+    }
+    let write_lines = || loop {
+        QUEUE.wait().write_next(&mut io::stderr());
+    };
+    std::thread::Builder::new().name("stderr".into()).spawn(write_lines).map(drop)
+}
+
+/// Waits until the queued lines are written, for at most 2 s. Call it before the process exits.
+pub fn flush() {
+    if let Some(queue) = QUEUE.get() {
+        let is_busy = |state: &mut State| state.is_busy;
+        drop(queue.emptied.wait_timeout_while(guard(&queue.state), FLUSH_TIMEOUT, is_busy));
+    }
+}
+
+/// The number of lines that the queue has dropped since its start.
+pub fn dropped_lines() -> u64 {
+    QUEUE.get().map_or(0, |queue| guard(&queue.state).dropped)
+}
+
+#[derive(Default)]
+struct Queue {
+    state: Mutex<State>,
+    filled: Condvar,
+    emptied: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    lines: VecDeque<Vec<u8>>,
+    bytes: usize,
+    /// A line is in the queue, or is being written.
+    is_busy: bool,
+    dropped: u64,
+    /// The part of `dropped` that the log has mentioned.
+    reported: u64,
+}
+
+impl State {
+    fn pop(&mut self) -> Option<Vec<u8>> {
+        let line = self.lines.pop_front()?;
+        self.bytes -= line.len();
+        Some(line)
+    }
+}
+
+impl Queue {
+    fn push(&self, line: Vec<u8>) {
+        let mut state = guard(&self.state);
+        while state.bytes + line.len() > QUEUE_MAX_BYTES && state.pop().is_some() {
+            state.dropped += 1;
+        }
+
+        state.bytes += line.len();
+        state.lines.push_back(line);
+        state.is_busy = true;
+        self.filled.notify_one();
+    }
+
+    /// Waits for a line, and writes it.
+    fn write_next(&self, out: &mut impl Write) {
+        let state = self.filled.wait_while(guard(&self.state), |state| state.lines.is_empty());
+        let line = state.unwrap_or_else(PoisonError::into_inner).pop().unwrap_or_default();
+        // A closed standard error must not end the process.
+        let _ = out.write_all(&line);
+
+        let mut state = guard(&self.state);
+        if state.lines.is_empty() && state.dropped > state.reported {
+            let lines = state.dropped - state.reported;
+            state.reported = state.dropped;
+            // The warning goes through this queue.
+            drop(state);
+            warn!(lines, "dropped log lines, because stderr was read too slowly");
+            state = guard(&self.state);
+        }
+        if state.lines.is_empty() {
+            state.is_busy = false;
+            self.emptied.notify_all();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_queue_drops_and_counts_its_oldest_lines() {
+        let queue = Queue::default();
+        for number in 1..=6 {
+            queue.push(vec![number; QUEUE_MAX_BYTES / 4]);
+        }
+
+        let mut written = Vec::new();
+        while guard(&queue.state).is_busy {
+            queue.write_next(&mut written);
+        }
+        written.dedup();
+        assert_eq!(written, [3, 4, 5, 6]);
+        assert_eq!(guard(&queue.state).reported, 2);
+    }
+}
