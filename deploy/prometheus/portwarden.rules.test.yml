@@ -197,6 +197,23 @@ tests:
               summary: A voter is gone, and no spare can replace it
               description: The cluster is available while a majority is up; one more failure may stop it.
       - {eval_time: 30m, alertname: PortwardenVotersOverdue}
+  - name: a voter is removed, and its successor joins later
+    interval: 1m
+    input_series:
+      - {series: 'portwarden_two_voters{node="1"}', values: '0x5 1x20 0x10'}
+      - {series: 'portwarden_is_leader{node="1"}', values: '1x37'}
+      - {series: 'portwarden_two_voters{node="2"}', values: '0x5 1x31'}
+      - {series: 'portwarden_is_leader{node="2"}', values: '0x37'}
+    alert_rule_test:
+      - {eval_time: 8m, alertname: PortwardenTwoVoters}
+      - eval_time: 15m
+        alertname: PortwardenTwoVoters
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: The cluster has only two voters
+              description: It stops if one of them does. Let another node join before you restart one.
+      - {eval_time: 30m, alertname: PortwardenTwoVoters}
   - name: a member lags, and a replica differs
     interval: 15s
     input_series:

@@ -76,6 +76,14 @@ groups:
         annotations:
           summary: A voter is gone, and no spare can replace it
           description: The cluster is available while a majority is up; one more failure may stop it.
+      - alert: PortwardenTwoVoters
+        # Only a leader certainly has the current membership.
+        expr: max by (cluster) (portwarden_two_voters * portwarden_is_leader) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster has only two voters
+          description: It stops if one of them does. Let another node join before you restart one.
       - alert: PortwardenDiskSlow
         expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(portwarden_log_flush_seconds_bucket[5m]))) > 0.1
         for: 5m

@@ -4867,6 +4867,7 @@ components:
       - TWO_CLUSTERS
       - PREDECESSOR_RUNS
       - CLUSTER_REPLACED
+      - TWO_VOTERS
       - MEMBER_PENDING
       - MEMBER_UNREACHABLE
       - MEMBER_CUT_OFF
@@ -4883,6 +4884,7 @@ components:
       - LARGE_MESSAGES_LOST
       - MEMBER_LACKS_CPU
       - MEMBER_TABLE_DIFFERS
+      - BACKUP_FAILS
       - WORKER_LOST
       - WORKER_UNVERIFIED
       - AGENT_CANNOT_OBSERVE
@@ -4914,6 +4916,7 @@ components:
         - `TWO_CLUSTERS`: The nodes belong to two clusters, which may grant the same ports and GPUs.
         - `PREDECESSOR_RUNS`: A node of a cluster that this one has replaced is still running.
         - `CLUSTER_REPLACED`: A client reports that another cluster has replaced this one.
+        - `TWO_VOTERS`: The cluster has a size of three or more, and only two voters. It stops if one of them restarts.
         - `MEMBER_PENDING`: The member was added, and its node has not joined yet.
         - `MEMBER_UNREACHABLE`: No other member can reach the member. The subject also has the worker of its machine, if that is LOST.
         - `MEMBER_CUT_OFF`: The node that responds reaches no majority or no leader, although the cluster has a leader.
@@ -4930,6 +4933,7 @@ components:
         - `LARGE_MESSAGES_LOST`: Small messages arrive between some members, and large ones do not. The usual cause is a wrong MTU.
         - `MEMBER_LACKS_CPU`: The member has waited for a processor for a third of the last 10 s.
         - `MEMBER_TABLE_DIFFERS`: The member is down, and its table differed from those of the others. A node exits in that case.
+        - `BACKUP_FAILS`: The last scheduled backup of the member has failed, or hangs. The problem has `concerns_table`.
         - `WORKER_LOST`: The agent of the worker does not report.
         - `WORKER_UNVERIFIED`: Nobody has checked the worker since a restore.
         - `AGENT_CANNOT_OBSERVE`: The agent reports, but cannot observe its host or a part of it.
@@ -5941,7 +5945,7 @@ components:
           items:
             type: string
           type: array
-          description: The part of `problems` that concerns workers, ports and allocations, and not the members.
+          description: The part of `problems` that concerns workers, ports, allocations and backups, and not the members.
         notes:
           items:
             type: string
@@ -6658,6 +6662,7 @@ components:
       - memory
       - quarantines
       - orphanPids
+      - agentReports
       properties:
         worker:
           type: string
@@ -6699,6 +6704,9 @@ components:
             type: integer
           type: object
           description: HandleState.orphan_pid, by the name of the allocation. This can be known also with `unknown`.
+        agentReports:
+          type: boolean
+          description: The leader has received a report within `serve --worker-lost-after`. This is known also with `unknown`.
     WorkerVerdict:
       type: object
       description: Whether one claim fits on one worker.

@@ -1,4 +1,4 @@
-//! `snapshot save` stores a backup or fails, and no command replaces anything but a regular file.
+//! A backup is stored, or its failure is reported. No command replaces anything but a regular file.
 
 use std::io::{self, Read as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -9,6 +9,7 @@ use std::{fs, thread};
 use portwarden_runner::cli::{binary, must_run, path_text};
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::spawned::Spawned;
+use portwarden_runner::wait::wait_for;
 
 #[test]
 fn only_a_regular_file_is_replaced() {
@@ -69,4 +70,35 @@ fn transfer_that_always_begins_anew_times_out() {
     let mut save = Spawned::start(&cluster, "snapshot save".into(), command);
     assert_eq!(save.ended(), 6, "{}", save.stderr());
     assert!(!fs::exists(&file).unwrap());
+}
+
+/// gardener/etcd-backup-restore-62
+#[test]
+fn failing_backups_of_a_follower_are_a_problem_until_one_succeeds() {
+    let mut cluster = Cluster::start(3);
+    let follower = (cluster.leader() + 1) % 3;
+    let obstacle = cluster.dir().join("obstacle");
+    fs::write(&obstacle, "").unwrap();
+    let dir = path_text(&obstacle.join("backups"));
+    let flags = ["--backup-dir", &dir, "--backup-every", "1s"];
+    cluster.node_flags.insert(follower, flags.map(String::from).into());
+    cluster.terminate(follower);
+    cluster.spawn(follower);
+
+    let leader = cluster.nodes[cluster.leader()].client();
+    let problem = wait_for("the problem", || {
+        let status = cluster.cli_at(&leader, &["status", "-o", "json"]).json()?;
+        let mut problems = status["problem_details"].as_array()?.iter();
+        problems.find(|problem| problem["kind"] == "BACKUP_FAILS").cloned()
+    });
+    assert_eq!(problem["subject"]["member"], cluster.nodes[follower].id);
+    let text = problem["text"].as_str().unwrap();
+    assert!(text.contains(&dir) && text.contains("Not a directory"), "{text}");
+    wait_for("a check of the members to pass", || {
+        (cluster.line("status --check --members").code() == 0).then_some(())
+    });
+    assert_eq!(cluster.line("status --check").code(), 1);
+
+    fs::remove_file(&obstacle).unwrap();
+    cluster.wait_until_healthy();
 }

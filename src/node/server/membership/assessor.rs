@@ -6,16 +6,17 @@
 //! a change that could cost the quorum, the leader writes a blank *test entry* into the log. Only
 //! the members that have stored it then count as healthy. This works for members of any version.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
+use portwarden_proto::peer::connection_attempt::Outcome;
 use portwarden_raft::{Member, NodeId};
 use portwarden_util::guard;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::member_change::{LowSpace, NotChanged};
+use super::member_change::{LowSpace, NarrowLinks, NotChanged};
 use super::probe::{PROBE_TIMEOUT, Prober};
 use super::progress::{Behind, Standstills};
 use super::report::Role;
@@ -129,6 +130,29 @@ impl Assessor {
         let disk = DiskReport { wait: report.disk_wait, low_space, received_at: Instant::now() };
         guard(&self.disks).insert(id, disk);
         report.role != Role::Starting
+    }
+
+    /// Lets these members send large messages to each other, and returns the links that lose them.
+    /// Heartbeats and test entries are small, so the verdicts do not show such links.
+    pub(super) async fn find_narrow_links(
+        &self,
+        view: &MembershipView,
+        members: &BTreeSet<NodeId>,
+    ) -> NarrowLinks {
+        let checks = members.iter().map(|&id| async move {
+            let member = view.member(id).ok()?;
+            Some((id, self.prober.ask_for_connections(id, member, PROBE_TIMEOUT).await?))
+        });
+
+        let mut narrow = NarrowLinks::new();
+        for (caller, check) in join_all(checks).await.into_iter().flatten() {
+            for attempt in check.attempts.iter().filter(|tried| members.contains(&tried.target)) {
+                if attempt.outcome() == Outcome::LargeMessageLost {
+                    narrow.insert([caller.min(attempt.target), caller.max(attempt.target)]);
+                }
+            }
+        }
+        narrow
     }
 
     /// Returns the verdicts from the facts at hand. They mean nothing unless this node leads.

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use openraft::ChangeMembers;
 use portwarden_proto::peer;
 use portwarden_raft::{Member, NodeId, PeerNetwork};
@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use super::Membership;
 use super::assessor::RESPONSE_MARGIN;
-use super::member_change::{MemberChange, NotChanged, Urgency};
+use super::member_change::{MemberChange, NarrowLinks, NotChanged, Urgency};
 use super::probe::PROBE_TIMEOUT;
 use super::roster::Roster;
 use super::transfer::{hand_over_to, wait_until_led_by};
@@ -127,9 +127,17 @@ impl Membership {
         if left.is_empty() {
             return Err(NotChanged::LastVoter(id));
         }
-        if is_voter && urgency == Urgency::Planned {
-            self.assessor.probe_all(view, left).await;
-        }
+
+        let narrow = if is_voter && urgency == Urgency::Planned {
+            let disks = self.assessor.probe_all(view, left.clone());
+            join(self.assessor.find_narrow_links(view, &left), disks).await.0
+        } else {
+            NarrowLinks::new()
+        };
+        let check_removal = |roster: &Roster| {
+            roster.check_removal(id, urgency)?;
+            roster.check_links(&left, &narrow)
+        };
 
         let force = urgency == Urgency::Forced;
         if id == self.replica.id() {
@@ -137,7 +145,7 @@ impl Membership {
             // at the next leader.
             let rule = |roster: &Roster| {
                 if !force {
-                    roster.check_removal(id, urgency)?;
+                    check_removal(roster)?;
                     roster.check_transfer(roster.successor()?)?;
                 }
                 roster.successor()
@@ -147,8 +155,7 @@ impl Membership {
             return Err(CallError::NotLeader { leader: Some(successor) }.into());
         }
         if is_voter && !force {
-            let rule = |roster: &Roster| roster.check_removal(id, urgency);
-            self.assessor.verify(view, id, deadline, rule).await?;
+            self.assessor.verify(view, id, deadline, check_removal).await?;
         } else if !force {
             self.assessor.roster(view).check_learner_change()?;
         }

@@ -33,8 +33,8 @@ pub enum MemberChange {
 /// The conditions under which the leader refuses a removal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
-    /// The remaining voters must have a healthy majority, and allocations must not stop for lack of
-    /// disk space.
+    /// The remaining voters must have a healthy majority that exchanges large messages, and
+    /// allocations must not stop for lack of disk space.
     Planned,
     /// Only the healthy majority is needed. A full disk must not delay a revocation.
     Urgent,
@@ -47,6 +47,9 @@ pub enum Urgency {
 pub struct LowSpace {
     pub free_bytes: u64,
 }
+
+/// The pairs of members between which large messages are lost, each with the lower id first.
+pub type NarrowLinks = BTreeSet<[NodeId; 2]>;
 
 /// The origin of a request to add a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,6 +132,12 @@ pub enum NotChanged {
         describe_disks(.low)
     )]
     NoSpace { voters: BTreeSet<NodeId>, low: BTreeMap<NodeId, LowSpace> },
+    #[error(
+        "after the removal, one large request would block all writes, because only small messages \
+         arrive between members {}. First correct the MTU there. A removal can be forced (--force)",
+        .0.iter().map(|[a, b]| format!("{a} and {b}")).join("; ")
+    )]
+    LargeMessagesLost(NarrowLinks),
     #[error(
         "the disk of member {0} hangs, and this member leads: first remove it (portwarden member \
          remove {0}), or transfer the leadership"

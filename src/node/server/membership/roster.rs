@@ -19,7 +19,7 @@ use itertools::Itertools as _;
 use portwarden_raft::NodeId;
 use tokio::time::Instant;
 
-use super::member_change::{LowSpace, NotChanged, Urgency};
+use super::member_change::{LowSpace, NarrowLinks, NotChanged, Urgency};
 use super::verdict::{LAG_MAX_ENTRIES, Verdict};
 use crate::requests::disk_space::VoterCounts;
 
@@ -102,6 +102,23 @@ impl Roster {
             with_space: (voters & &with_space).len(),
         };
         counts.allow_growth()
+    }
+
+    /// Fails unless one of `voters` could replicate a large entry to a healthy majority of them.
+    pub(super) fn check_links(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        narrow: &NarrowLinks,
+    ) -> Result<(), NotChanged> {
+        let healthy = voters & &self.healthy();
+        let reaches_majority = |leader: &NodeId| {
+            let is_reached = |id: &&NodeId| !narrow.contains(&[*leader.min(id), *leader.max(id)]);
+            healthy.iter().filter(is_reached).count() * 2 > voters.len()
+        };
+        if narrow.is_empty() || healthy.iter().any(reaches_majority) {
+            return Ok(());
+        }
+        Err(NotChanged::LargeMessagesLost(narrow.clone()))
     }
 
     /// Fails if stalled voters would keep a change of the learners from being committed. Its entry
@@ -256,6 +273,20 @@ pub(super) mod tests {
             let checked = roster(members).check_removal(2, Urgency::Planned);
             assert_eq!(checked.is_ok(), is_allowed, "{members}");
             assert_eq!(roster(members).check_removal(2, Urgency::Urgent), Ok(()), "{members}");
+        }
+    }
+
+    #[test]
+    fn majority_must_exchange_large_messages() {
+        for (members, narrow, is_allowed) in [
+            ("1 3", vec![[1, 3]], false),
+            ("1 3 4 5", vec![[1, 3], [3, 4], [3, 5]], true),
+            ("1 3 4:away 5", vec![[1, 3], [3, 5]], false),
+            ("1 3 4 5", vec![[1, 3], [1, 4], [1, 5]], true),
+        ] {
+            let roster = roster(members);
+            let checked = roster.check_links(&roster.voters(), &narrow.into_iter().collect());
+            assert_eq!(checked.is_ok(), is_allowed, "{members}");
         }
     }
 

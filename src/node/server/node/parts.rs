@@ -18,7 +18,7 @@ use crate::leader::timers::Expirer;
 use crate::membership::Membership;
 use crate::membership::probe::Prober;
 use crate::replica::Replica;
-use crate::requests::backups::BackupStreams;
+use crate::requests::backups::{BackupFailure, BackupStreams};
 use crate::requests::disk_space::Space;
 use crate::requests::forward::ForwardedCalls;
 use crate::requests::proposer::Proposer;
@@ -134,6 +134,7 @@ impl Parts {
             digests: observers.digests.clone(),
             predecessors: predecessors.clone(),
             processor: processor.clone(),
+            backup_failure: BackupFailure::default(),
             tls: tls.clone(),
         });
         let status = StatusReporter {

@@ -9,7 +9,7 @@
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use fail::fail_point;
@@ -17,6 +17,7 @@ use metrics::{counter, gauge};
 use portwarden_raft::{self as raft, Table};
 use portwarden_storage::check_backup_dir;
 use portwarden_table::Revision;
+use portwarden_util::guard;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;
@@ -25,6 +26,7 @@ use tracing::{error, info};
 
 use crate::common::config::BackupPlan;
 use crate::common::outcome::{CallError, RETRY_AFTER};
+use crate::common::problem::Problem;
 use crate::common::ticks::ticks;
 use crate::history::History;
 use crate::replica::Replica;
@@ -121,6 +123,10 @@ impl BackupStreams {
 
 /// How often a starting node checks whether it can write its first backup.
 const START_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time until a failed backup is repeated, so that `status` soon shows a repair.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// After this time, `status` reports a backup that is still being written.
+const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 const PREFIX: &str = "portwarden-";
 /// The end of the file name of a scheduled backup.
 pub const SUFFIX: &str = ".backup";
@@ -155,14 +161,33 @@ fn retain(dir: &Path, cluster: &str, keep: usize) -> io::Result<()> {
         .collect();
     names.sort();
     for name in names.iter().take(names.len().saturating_sub(keep)) {
-        std::fs::remove_file(dir.join(name))?;
+        match std::fs::remove_file(dir.join(name)) {
+            // Several nodes can share the directory.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            removed => removed?,
+        }
     }
     Ok(())
 }
 
+/// The failure of the last scheduled backup, until one succeeds. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct BackupFailure(Arc<Mutex<Option<Problem>>>);
+
+impl BackupFailure {
+    pub fn problem(&self) -> Option<Problem> {
+        guard(&self.0).clone()
+    }
+}
+
 /// Writes scheduled backups while Raft runs.
-pub(crate) async fn run(replica: Arc<Replica>, plan: BackupPlan) {
+pub(crate) async fn run(replica: Arc<Replica>, plan: BackupPlan, failure: BackupFailure) {
     let id = replica.id().to_string();
+    let report_failure = |why: String| {
+        error!(dir = %plan.dir.display(), error = %why, "cannot write a backup");
+        let (member, dir) = (replica.id(), plan.dir.clone());
+        *guard(&failure.0) = Some(Problem::BackupFails { member, dir, why });
+    };
     let mut every = ticks(plan.every);
     let mut last: Option<Revision> = None;
 
@@ -183,21 +208,30 @@ pub(crate) async fn run(replica: Arc<Replica>, plan: BackupPlan) {
         }
 
         let BackupPlan { dir, keep, .. } = plan.clone();
-        let written = spawn_blocking(move || {
+        let mut writing = spawn_blocking(move || {
             let path = write_one(&dir, &table, &cluster)?;
             retain(&dir, &cluster, keep)?;
             Ok::<_, io::Error>(path)
         });
 
-        let result = match written.await.map_err(io::Error::other).flatten() {
+        let written = if let Ok(written) = timeout(HANG_TIMEOUT, &mut writing).await {
+            written
+        } else {
+            report_failure(format!("the write has not ended in {} s", HANG_TIMEOUT.as_secs()));
+            writing.await
+        };
+
+        let result = match written.map_err(io::Error::other).flatten() {
             Ok(path) => {
                 info!(path = %path.display(), %revision, "wrote a backup");
                 gauge!("portwarden_backup_revision", "node" => id.clone()).set(revision.0 as f64);
                 last = Some(revision);
+                *guard(&failure.0) = None;
                 "ok"
             }
             Err(error) => {
-                error!(dir = %plan.dir.display(), %error, "cannot write a backup");
+                report_failure(error.to_string());
+                every.reset_after(RETRY_DELAY.min(plan.every));
                 "failed"
             }
         };

@@ -116,15 +116,18 @@ impl StatusReporter {
             problems.extend(survey.missing_evidence());
         }
 
-        let mut of_table = lost.into_iter().map(|lost| machines.worker_problem(lost)).collect_vec();
-        of_table.extend(self.table_problems(&table.state, &stats, of_leader));
-
+        let two_voters = two_voters_problem(&table.state, membership.membership());
         let mut notes = notes(self.has_tls, &answers);
-        if voters.len() == 2 {
+        if voters.len() == 2 && two_voters.is_none() {
             notes.push(TWO_VOTERS.into());
         }
         notes.extend(self.avoided.notes(&table.state, wall_clock()));
         notes.extend(failed_starts::notes(&self.failures.by_caller(), wall_clock()));
+        problems.extend(two_voters);
+
+        let mut of_table = lost.into_iter().map(|lost| machines.worker_problem(lost)).collect_vec();
+        of_table.extend(self.table_problems(&table.state, &stats, of_leader));
+        of_table.extend(backup_problems(&answers));
 
         let mut status = v1::StatusResponse {
             cluster_id: self.replica.cluster_id().unwrap_or_default().to_string(),
@@ -270,6 +273,20 @@ impl StatusReporter {
         }
         problems
     }
+}
+
+/// Describes a cluster that should tolerate a failure, and has only two voters.
+fn two_voters_problem(state: &State, members: &Membership) -> Option<Problem> {
+    let size = state.sizing()?.voters;
+    (size >= 3 && members.voter_ids().count() == 2).then_some(Problem::TwoVoters { size })
+}
+
+/// Describes the members whose scheduled backups fail. That makes no restart unsafe.
+fn backup_problems(answers: &Answers<'_>) -> Vec<Problem> {
+    let reports = answers.iter().filter_map(|(.., answer)| answer.as_ref());
+    let problems = reports.flat_map(|report| &report.details.problem_details);
+    let of_backups = problems.filter(|problem| problem.kind() == v1::problem::Kind::BackupFails);
+    of_backups.cloned().map(Problem::Reported).collect()
 }
 
 /// Several members can report the same problem, which is listed once.

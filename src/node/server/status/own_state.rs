@@ -19,6 +19,7 @@ use crate::membership::Membership;
 use crate::membership::probe::Prober;
 use crate::replica::Replica;
 use crate::requests::Writer;
+use crate::requests::backups::BackupFailure;
 use crate::requests::throttle::Throttle;
 
 /// The sources of the response.
@@ -33,6 +34,7 @@ pub(crate) struct OwnState {
     pub digests: Digests,
     pub predecessors: Arc<Predecessors>,
     pub processor: ProcessorTime,
+    pub backup_failure: BackupFailure,
     pub tls: Option<ServerTls>,
 }
 
@@ -54,6 +56,7 @@ impl OwnState {
         let findings = self.samples.findings();
         let replacements = self.membership.replacements();
         let problems = findings.problems.into_iter().chain(self.throttle.problems());
+        let problems = problems.chain(self.backup_failure.problem());
 
         peer::ProbeResponse {
             growth_refused: growth_refused.unwrap_or_default(),

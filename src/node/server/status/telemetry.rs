@@ -23,8 +23,8 @@ use portwarden_table::{
 use portwarden_util::{guard, stderr};
 
 use super::lag::Lags;
-use super::oldest_request;
 use super::table_stats::StatsSource;
+use super::{oldest_request, two_voters_problem};
 use crate::common::config::BackupPlan;
 use crate::common::ticks::ticks;
 use crate::membership::sizing;
@@ -172,6 +172,7 @@ fn describe_gauges() {
             "portwarden_voters_overdue",
             "Voters that are gone and that no spare can replace; only on the leader",
         ),
+        ("portwarden_two_voters", "1 if a cluster of size three or more has only two voters"),
         ("portwarden_history_bytes", "Size of the history at its last write"),
         ("portwarden_watchers", "Open watch streams"),
         ("portwarden_connections", "Open connections, by kind"),
@@ -463,9 +464,11 @@ pub(crate) async fn report(replica: Arc<Replica>, backups: Option<BackupPlan>) {
         let table = replica.table();
         let oldest = oldest_request(&table.state);
         let applied = raft.last_applied.map_or(0, |id| id.index());
+        let two_voters = two_voters_problem(&table.state, raft.membership_config.membership());
         for (name, value) in [
             ("portwarden_is_leader", u64::from(raft.state == ServerState::Leader)),
             ("portwarden_has_leader", u64::from(MembershipView::of(&replica).has_leader())),
+            ("portwarden_two_voters", u64::from(two_voters.is_some())),
             ("portwarden_term", raft.current_term),
             ("portwarden_log_last_index", raft.last_log_index.unwrap_or(0)),
             ("portwarden_log_applied_index", applied),

@@ -88,7 +88,7 @@ until a majority of the remaining voters is back. No data is lost.")]
         #[arg(value_parser = target)]
         member: Target,
         /// End the allocations of the machine; with an id, remove the node even if the remaining
-        /// voters have no live quorum, or too little disk space
+        /// voters have no live quorum, too little disk space, or a wrong MTU
         #[arg(long)]
         force: bool,
     },

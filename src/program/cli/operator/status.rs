@@ -39,7 +39,7 @@ pub struct Args {
     /// Exit with code 1 if there are problems
     #[arg(long)]
     check: bool,
-    /// With --check: ignore problems of workers, ports and allocations
+    /// With --check: ignore problems of workers, allocations and backups
     #[arg(long, requires = "check")]
     members: bool,
 }

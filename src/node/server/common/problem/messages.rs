@@ -80,6 +80,12 @@ impl From<Problem> for v1::Problem {
                 "the membership is being changed (not committed yet)",
                 FINISH_CHANGE,
             ),
+            Problem::TwoVoters { size } => message(
+                Kind::TwoVoters,
+                None,
+                format!("the cluster has only 2 of {size} voters, so it stops if one of them does"),
+                "Let another node join before you restart one.",
+            ),
             Problem::MemberNotChecked { member, peer, missing } => message(
                 Kind::CheckIncomplete,
                 of_member(member),
@@ -269,6 +275,12 @@ impl From<Problem> for v1::Problem {
                     window.as_secs()
                 ),
                 "Check the load and the swapping of its machine, and the CPU limit of its cgroup.",
+            ),
+            Problem::BackupFails { member, dir, why } => message(
+                Kind::BackupFails,
+                of_member(member),
+                format!("member {member} cannot write its backup to {}: {why}", dir.display()),
+                "Check the free space and the permissions there. The node retries within a minute.",
             ),
             Problem::DiskLow(disk) => {
                 message(Kind::DiskLow, of_member(disk.member), disk.to_string(), FREE_SPACE)

@@ -39,6 +39,10 @@ pub(crate) enum Problem {
     },
     JointConfiguration,
     MembershipNotCommitted,
+    /// The cluster should have `size` voters, which is three or more.
+    TwoVoters {
+        size: u32,
+    },
     /// The status has found no other problem, but lacks evidence about a member.
     MemberNotChecked {
         member: NodeId,
@@ -136,6 +140,11 @@ pub(crate) enum Problem {
         member: NodeId,
         late_percent: u32,
         window: Duration,
+    },
+    BackupFails {
+        member: NodeId,
+        dir: PathBuf,
+        why: String,
     },
     DiskLow(LowDisk),
     AllocationsRefused {
