@@ -187,7 +187,9 @@ fn has_phase_for(plan: &Plan, bug: Bug) -> bool {
         Bug::MovedNodeVotesEarly => plan.checks_members,
         Bug::HungDiskIgnored => plan.changes_members && !plan.restores,
         Bug::BacklogAbandoned => plan.checks_backlog,
-        Bug::SlowVoteLost | Bug::ElectionInterrupted => plan.slow_sync.is_some(),
+        Bug::SlowVoteLost | Bug::ElectionInterrupted | Bug::TransferInterrupted => {
+            plan.slow_sync.is_some()
+        }
         _ => true,
     }
 }

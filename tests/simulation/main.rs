@@ -24,7 +24,7 @@
 //! | [`changes`] | changes of the members during faults that do not end |
 //! | [`backlog`] | a leader that fails while it serves a long queue |
 //! | [`outage`] | a leader that continues after a time without a quorum |
-//! | [`sick_nodes`] | a leader that dies beside slow disks, low disks and narrow links |
+//! | [`sick_nodes`] | a leader that dies or leaves beside slow disks, low disks and narrow links |
 //! | [`restore`] | a new cluster from a backup, whose workers are silent |
 //! | [`background`] | membership changes and reboots, which take a while |
 //! | [`invariants`] | the checks after each step |

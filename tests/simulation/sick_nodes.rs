@@ -1,10 +1,13 @@
-//! A phase of some runs: nodes half work, and usually the leader dies.
+//! A phase of some runs: nodes half work, and usually the leader dies or leaves.
 //!
-//! The phase chooses a majority of the voters, which includes the leader only if that survives.
+//! The phase chooses a majority of the voters, which includes the leader only if that stays.
 //! Then it starts these faults:
 //!
 //! - Any node can have a slow disk, a low disk, or both.
 //! - Any link can drop large messages, except those within the majority.
+//!
+//! Before that, some runs transfer the leadership while disks are slow. That must succeed with one
+//! election.
 //!
 //! The faults last until a release has committed. That must happen within the bound of
 //! docs/concepts/guarantees.md. The random faults cannot check this, because they heal first.
@@ -35,12 +38,17 @@ const SYNCS_MAX: u32 = 8;
 const DETECTED_WITHIN: Duration = Duration::from_secs(2);
 /// A large entry has reached all nodes with healthy links after this time.
 const REPLICATED_AFTER: Duration = Duration::from_millis(200);
+/// The timeout of a transfer, which also covers its test entry.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Sim {
     /// Runs the phase with syncs of up to `longest_sync`.
     pub fn check_sick_nodes(&mut self, longest_sync: Duration) -> Result<(), Failure> {
         let mut rng = StdRng::seed_from_u64(self.plan.seed);
         let release = self.allocate_for_release()?;
+        if rng.random() {
+            self.transfer_beside_slow_disks(longest_sync, &mut rng)?;
+        }
 
         // The leader needs some of the following time to detect the low disks.
         let low = self.lower_disks(&mut rng);
@@ -48,23 +56,29 @@ impl Sim {
 
         let (leader, metrics) = self.leader_with_metrics()?;
         let voters = metrics.membership_config.voter_ids().collect_vec();
-        let leader_dies = rng.random_bool(0.8);
-        let Some(majority) = self.choose_majority(leader, &voters, leader_dies, &mut rng) else {
+        let leader_goes = rng.random_bool(0.8);
+        let Some(majority) = self.choose_majority(leader, &voters, leader_goes, &mut rng) else {
             return self.heal_sick_nodes(); // too many voters are permanently lost
         };
 
         let narrow = self.drop_large_messages(&majority, &mut rng);
         self.send_large_write(leader)?;
         let syncs = self.slow_down_disks(longest_sync, &mut rng);
-        if leader_dies {
+        let fate = if !leader_goes {
+            "stays"
+        } else if rng.random_ratio(1, 3) {
+            self.cluster.nodes[leader].ask_to_stop();
+            "leaves"
+        } else {
             self.kill(leader, 0, rng.random());
-        }
+            "has died"
+        };
 
         let ids = |nodes: &[usize]| nodes.iter().map(|at| self.cluster.nodes[*at].id).collect_vec();
         let what = format!(
-            "leader {} {} beside the syncs {syncs:?}, the low disks {:?} and the narrow links {:?}",
+            "leader {} {fate} beside the syncs {syncs:?}, the low disks {:?} and the narrow \
+             links {:?}",
             metrics.id,
-            if leader_dies { "has died" } else { "lives" },
             ids(&low),
             narrow.iter().map(|link| ids(link)).collect_vec(),
         );
@@ -75,10 +89,45 @@ impl Sim {
             *at != leader && !majority.contains(at) && voters.contains(&self.cluster.nodes[*at].id)
         };
         let elections =
-            if leader_dies && narrow.iter().flatten().any(is_candidate) { 2 } else { 1 };
+            if leader_goes && narrow.iter().flatten().any(is_candidate) { 2 } else { 1 };
         let limit = (longest_sync * SYNCS_MAX + DETECTED_WITHIN) * elections;
 
         self.release_within(release, &majority, limit, &what)
+    }
+
+    /// Transfers the leadership to a random voter while disks are slow, and then heals them.
+    fn transfer_beside_slow_disks(
+        &mut self,
+        longest_sync: Duration,
+        rng: &mut StdRng,
+    ) -> Result<(), Failure> {
+        self.run_for(SETTLED_AFTER)?;
+        let (_, before) = self.leader_with_metrics()?;
+        let running = self.cluster.running().map(|at| self.cluster.nodes[at].id);
+        let voters = before.membership_config.voter_ids().collect_vec();
+        let followers = running.filter(|id| *id != before.id && voters.contains(id));
+        let Some(successor) = followers.choose(rng) else { return Ok(()) };
+
+        let syncs = self.slow_down_disks(longest_sync, rng);
+        let what = format!("the transfer from {} to {successor} beside {syncs:?}", before.id);
+        self.fault(&what);
+        let client = self.operator().with_timeout(TRANSFER_TIMEOUT);
+        let mut call =
+            self.spawn_as_operator(async move { client.transfer_leader(successor).await });
+        let result = loop {
+            self.step()?;
+            if let Some(result) = call.take() {
+                break result;
+            }
+        };
+        result.map_err(|error| format!("liveness: {what} has failed: {error}"))?;
+
+        let (_, after) = self.leader_with_metrics()?;
+        if (after.id, after.current_term) != (successor, before.current_term + 1) {
+            return Err(format!("liveness: {what} has needed more than one election"));
+        }
+        self.reached.push(format!("{what} has needed one election"));
+        self.heal_sick_nodes()
     }
 
     /// Chooses the voters whose links stay healthy. Returns `None` if too few voters run.
@@ -86,7 +135,7 @@ impl Sim {
         &self,
         leader: usize,
         voters: &[u64],
-        leader_dies: bool,
+        leader_goes: bool,
         rng: &mut StdRng,
     ) -> Option<Vec<usize>> {
         let size = voters.len() / 2 + 1;
@@ -94,7 +143,7 @@ impl Sim {
             |at: &usize| *at != leader && voters.contains(&self.cluster.nodes[*at].id);
         let followers = self.cluster.running().filter(is_follower);
 
-        let mut majority = if leader_dies { Vec::new() } else { vec![leader] };
+        let mut majority = if leader_goes { Vec::new() } else { vec![leader] };
         majority.extend(followers.choose_multiple(rng, size - majority.len()));
         (majority.len() == size).then_some(majority)
     }
@@ -178,6 +227,9 @@ impl Sim {
 
     fn heal_sick_nodes(&mut self) -> Result<(), Failure> {
         self.heal_links_and_disks();
+        while self.cluster.running().any(|at| self.cluster.nodes[at].is_stopping) {
+            self.step()?;
+        }
         self.start_what_is_down();
         self.wait_until_available()?;
 

@@ -21,6 +21,13 @@
 //! If that majority includes a slow node, its pause stops the pre-vote. Otherwise the new election
 //! is fast, and ends before the next timeout.
 //!
+//! A leader that leaves needs two more pauses:
+//!
+//! - **A node that is stopping pauses for good.** It must not win an election, and the others then
+//!   proceed as after its crash.
+//! - **A transfer pauses all voters while the successor waits for its disk.** The successor stores
+//!   its vote before it sends any request, so the others would time out, and elect another node.
+//!
 //! The pause only drops pre-votes, as a network can, so safety does not depend on it.
 
 use std::sync::{Arc, Mutex};
@@ -30,22 +37,35 @@ use portwarden_planted::{self as planted, Bug};
 use portwarden_util::guard;
 use tokio::time::Instant;
 
+use crate::types::NodeId;
+
 /// The length of the pause, in syncs of this node. The next step of the election needs one sync,
 /// and can first wait for another one. The third allows for a slower disk.
 const PAUSE_SYNCS: u32 = 3;
 /// The longest pause. A disk that has hung for a minute must not delay elections for three more.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node waits for a successor after each announcement. If the successor or the old
+/// leader dies, the election is late by at most this time.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Decides whether this node takes part in pre-votes. Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub struct ElectionPause(Arc<Mutex<State>>);
 
+#[derive(Debug, Default)]
+struct State {
+    vote: LastVote,
+    /// The target of a transfer, and the end of the wait for it.
+    successor: Option<(NodeId, Instant)>,
+    is_stopping: bool,
+}
+
 #[derive(Debug, Clone, Copy, Default)]
-enum State {
+enum LastVote {
     #[default]
-    NoVoteSinceStart,
-    StoringVote,
-    PausedUntil(Instant),
+    NoneSinceStart,
+    Storing,
+    PausesUntil(Instant),
 }
 
 impl ElectionPause {
@@ -53,19 +73,40 @@ impl ElectionPause {
     /// at a time.
     pub(crate) async fn store_vote(&self, write: impl Future<Output = ()>) {
         let began = Instant::now();
-        *guard(&self.0) = State::StoringVote;
+        guard(&self.0).vote = LastVote::Storing;
         write.await;
 
         let pause = (began.elapsed() * PAUSE_SYNCS).min(PAUSE_TIMEOUT);
-        *guard(&self.0) = State::PausedUntil(Instant::now() + pause);
+        guard(&self.0).vote = LastVote::PausesUntil(Instant::now() + pause);
+    }
+
+    /// Pauses for a short time, or until `successor` leads.
+    pub fn wait_for_successor(&self, successor: NodeId) {
+        guard(&self.0).successor = Some((successor, Instant::now() + SUCCESSOR_TIMEOUT));
+    }
+
+    /// Ends the wait for this node, which has sent a heartbeat.
+    pub(crate) fn note_leader(&self, leader: NodeId) {
+        guard(&self.0).successor.take_if(|(successor, _)| *successor == leader);
+    }
+
+    /// Pauses for good, because this node is stopping.
+    pub fn withdraw(&self) {
+        guard(&self.0).is_stopping = true;
     }
 
     /// Fails while this node must neither request nor grant a pre-vote.
     pub(crate) fn check_pre_vote(&self) -> Result<(), &'static str> {
-        let is_paused = match *guard(&self.0) {
-            State::NoVoteSinceStart => false,
-            State::StoringVote => true,
-            State::PausedUntil(end) => Instant::now() < end,
+        let state = guard(&self.0);
+        let awaits_successor = state.successor.is_some_and(|(_, end)| Instant::now() < end);
+        if (state.is_stopping || awaits_successor) && !planted::is(Bug::TransferInterrupted) {
+            return Err("this node is stopping, or waits for the successor of the leader");
+        }
+
+        let is_paused = match state.vote {
+            LastVote::NoneSinceStart => false,
+            LastVote::Storing => true,
+            LastVote::PausesUntil(end) => Instant::now() < end,
         };
         if is_paused && !planted::is(Bug::ElectionInterrupted) {
             return Err("this node waits for the result of the current election");
@@ -103,5 +144,19 @@ mod tests {
         assert_eq!(pause_ms(&pause, 1_000).await, 3_000);
         assert_eq!(pause_ms(&pause, 60_000).await, 5_000);
         assert_eq!(pause_ms(&pause, 2).await, 6);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_for_a_successor_ends_with_its_heartbeat_or_a_timeout() {
+        let pause = ElectionPause::default();
+        pause.wait_for_successor(2);
+        pause.note_leader(1);
+        assert!(pause.check_pre_vote().is_err(), "the old leader still sends its entries");
+        pause.note_leader(2);
+        assert_eq!(pause.check_pre_vote(), Ok(()));
+
+        pause.wait_for_successor(2);
+        sleep(SUCCESSOR_TIMEOUT).await;
+        assert_eq!(pause.check_pre_vote(), Ok(()));
     }
 }

@@ -349,6 +349,7 @@ impl PeerNetwork {
 
     pub(super) fn note_led(&self, by: NodeId) {
         guard(&self.led).insert(by, Instant::now());
+        self.election_pause.note_leader(by);
         // Another node is the leader now, so this node no longer replicates its log.
         guard(&self.failing).clear();
     }

@@ -384,6 +384,12 @@ impl Peer for PeerService {
         {
             network.links().record_call_from(*from);
         }
+        if is_sender
+            && let Some(successor) = message.successor
+            && network.identities.is_voter(sender(header))
+        {
+            network.election_pause().wait_for_successor(successor);
+        }
 
         let session = network.identities.local.session.clone();
         let (voter_certificate, voter_fingerprint) =

@@ -96,6 +96,8 @@ bugs! {
         "a service counts the servers of another caller as its own";
     StartingServerCounts = "starting-server-counts":
         "a rollout counts a server that still starts as working";
+    TransferInterrupted = "transfer-interrupted": "a leader that leaves competes with its slow \
+                                                   successor";
 }
 
 /// Whether this bug is enabled in this process. Panics if [`CHOSEN`] has an unknown name.

@@ -10,6 +10,7 @@ use portwarden_runner::wire::spec;
 use portwarden_server::formation::Seeds;
 use portwarden_server::{ClusterStart, Lifecycle, Upkeep};
 use portwarden_table::{Millis, Sizing};
+use tokio::io::AsyncWriteExt as _;
 
 use super::calls::{LAST_PORT, WORKER};
 use super::state::Scenario;
@@ -58,6 +59,8 @@ pub enum Step {
     PowerOff(Vec<String>),
     /// Sends SIGTERM, and waits for the exit.
     Stop(String),
+    /// Sends SIGTERM while a request is open, which delays the exit. The step does not wait.
+    StopBusy(String),
     /// Sends SIGSTOP.
     Pause(Vec<String>),
     Resume(Vec<String>),
@@ -194,6 +197,7 @@ impl Scenario {
                 self.cluster.nodes[at].ask_to_stop();
                 return self.wait_for_exit(name, &[], None);
             }
+            Step::StopBusy(name) => self.stop_busy(self.index(name)),
             Step::Pause(names) => self.set_paused(names, true),
             Step::Resume(names) => self.set_paused(names, false),
             Step::Starve(name, span) => self.starve(name, **span),
@@ -311,6 +315,21 @@ impl Scenario {
             let has_joined = is_member && slot.node().is_some_and(|node| node.has_recovered());
             (has_joined || slot.state != NodeState::Runs).then_some(())
         });
+    }
+
+    fn stop_busy(&mut self, at: usize) {
+        let slot = &self.cluster.nodes[at];
+        let connect = self.world.net.clone().connect(slot.host, slot.client());
+        self.world.spawn(slot.host, async move {
+            let head = "POST /portwarden.v1.Allocator/List HTTP/1.1\r\nhost: localhost\r\n\
+                        content-type: application/json\r\ncontent-length: 2\r\n\r\n";
+            let mut socket = connect.await.expect("the node runs");
+            socket.write_all(head.as_bytes()).await.expect("the node reads requests");
+            std::future::pending().await
+        });
+
+        self.run_for(Duration::from_millis(50));
+        self.cluster.nodes[at].ask_to_stop();
     }
 
     fn set_paused(&mut self, names: &[String], paused: bool) {

@@ -147,7 +147,10 @@ impl Client {
     /// - `MEMBERSHIP` if the change is not allowed now. The message has the reason.
     /// - A [common error](Client#common-errors).
     pub async fn transfer_leader(&self, id: u64) -> Result<Vec<v1::Member>> {
-        Ok(self.call(methods::TRANSFER_LEADER, v1::MemberRequest { id }).await?.members)
+        self.while_lagging(async |client| {
+            client.call(methods::TRANSFER_LEADER, v1::MemberRequest { id }).await
+        })
+        .await
     }
 
     /// Raises the feature level of the cluster and returns the level in force.

@@ -122,8 +122,10 @@ impl Node {
         }
     }
 
-    /// Transfers the leadership, if this node leads. Call it before the node stops serving.
+    /// Withdraws from elections, and transfers the leadership if this node has it. Call it before
+    /// the node stops serving.
     pub async fn hand_over(&self) {
+        self.parts.replica.network.election_pause().withdraw();
         transfer::hand_over(&self.parts.replica, self.parts.membership.assessor()).await;
     }
 
