@@ -73,6 +73,12 @@ fn ca_sha256(token: &str) -> Option<&str> {
     (sha256.len() == 64).then_some(sha256)
 }
 
+/// Whether this is a regular file with a join token.
+pub fn is_token_file(file: &Path) -> bool {
+    file.symlink_metadata().is_ok_and(|entry| entry.is_file())
+        && read_token(file).is_ok_and(|token| ca_sha256(&token).is_some())
+}
+
 /// Whether the file has a join token of a cluster that does not have this CA.
 pub(crate) fn is_of_other_cluster(file: &Path, ca: &Path) -> bool {
     let (Ok(join_token), Ok(ca)) = (read_token(file), fs::read_to_string(ca)) else { return false };

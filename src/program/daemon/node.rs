@@ -161,7 +161,10 @@ pub async fn until_stopped(
             warn!("{why}; this node stops in {} s", REMOVED_GRACE.as_secs());
             tokio::time::sleep(REMOVED_GRACE).await;
             if !servers[at].node.had_contact_with_leader() {
-                anyhow::bail!("{why}; to join again, it needs an empty --data-dir and a new --id");
+                anyhow::bail!(
+                    "{why}; to join again, it needs an empty --data-dir, and with `up` a new join \
+                     token, or with `serve` a new --id"
+                );
             }
         }
         () = stopped => {}

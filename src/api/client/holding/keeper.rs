@@ -25,6 +25,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, OptionFuture};
 use portwarden_proto::methods::{self, Effect};
 use portwarden_proto::{KEEP_ALIVE_LEASES_MAX, v1};
+use portwarden_util::RepeatedWarning;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -110,6 +111,7 @@ impl Keeper {
             rotation: client.rotation(),
             in_flight: None,
             overdue: 0,
+            refusal: RepeatedWarning::default(),
             lease_queue: LeaseQueue::new(clock.clone()),
         };
         tokio::spawn(task.run(receiver));
@@ -422,6 +424,8 @@ struct KeeperTask {
     in_flight: Option<BoxFuture<'static, Option<Sent>>>,
     /// Overdue responses since the last response.
     overdue: u32,
+    /// A refusal needs a person, for example if the access token was revoked.
+    refusal: RepeatedWarning,
     lease_queue: LeaseQueue,
 }
 
@@ -459,6 +463,7 @@ impl KeeperTask {
             {
                 self.rotation.answered();
                 self.overdue = 0;
+                self.refusal.resolve("the cluster renews leases again");
                 for v1::LeaseRenewal { id, ttl_ms } in renewals {
                     self.lease_queue.answered(id, sent, ttl_ms);
                 }
@@ -467,7 +472,11 @@ impl KeeperTask {
             Ok(_) => ("the response does not match the request".into(), None),
             Err(AttemptError::NotDone { why, pause }) => (why, pause),
             Err(AttemptError::Uncertain { why }) => (why, None),
-            Err(AttemptError::Refused(refused)) => (refused.status.message().into(), None),
+            Err(AttemptError::Refused(refused)) => {
+                let why = refused.status.message();
+                self.refusal.warn(&format!("the cluster refuses to renew a lease: {why}"));
+                (why.into(), None)
+            }
         };
 
         let why = with_endpoint(self.rotation.endpoint(), why);

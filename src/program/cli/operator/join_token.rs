@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use portwarden_daemon::join;
 use portwarden_identity::Role;
 use portwarden_probes::wall_clock_ms;
@@ -47,7 +48,8 @@ pub struct Create {
     /// Time until the token expires, such as 10m or 1d
     #[arg(long, value_name = "DURATION", value_parser = parse::long_duration, default_value = "1h")]
     ttl: Duration,
-    /// Write the token to this new file, which only its owner can read, instead of stdout
+    /// Write the token to this file, which only its owner can read; it must be new, or have an
+    /// earlier join token
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 }
@@ -71,6 +73,10 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let ca = client.issue_certificates(Default::default()).await?.ca;
     let host = join::reachable_machine(&client).await?;
     let shown = file.as_deref().unwrap_or(Path::new("join.token")).display().to_string();
+    // Join tokens are short-lived, so the file of an earlier one is no loss.
+    if let Some(old) = file.as_deref().filter(|file| join::is_token_file(file)) {
+        std::fs::remove_file(old).with_context(|| format!("cannot replace {shown}"))?;
+    }
     let secret = Secret::new(&join::token_prefix(&ca)?, file)?;
 
     let kind = match role {

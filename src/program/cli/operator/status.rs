@@ -114,8 +114,8 @@ fn two_clusters(status: &v1::StatusResponse, clusters: Clusters) -> Option<v1::P
         clusters.join("; ")
     );
     let advice = "If a node has lost its data and founded a new cluster, stop it, and remove its \
-                  id with `portwarden member remove`. Then start it with another data directory, \
-                  --join and a new --id. Otherwise correct --endpoints.";
+                  id with `portwarden member remove`. Then let it join with another data \
+                  directory. Otherwise correct --endpoints.";
     let kind = Kind::TwoClusters.into();
     Some(v1::Problem { kind, text, advice: advice.into(), ..Default::default() })
 }

@@ -21,6 +21,7 @@ use portwarden_proto::{Reason, ms, v1};
 use portwarden_server::formation::Seeds;
 use portwarden_server::{ClusterStart, Credentials};
 use portwarden_storage::{DataDir, secure_dir};
+use tonic::Code;
 use tracing::warn;
 
 use super::options::Options;
@@ -151,7 +152,9 @@ impl Machine {
             )));
         }
 
-        let has_joined = credentials.has_certificates() && stored.join == join;
+        // A worker that has missed the moves of all nodes only needs the address of one.
+        let finds_nodes = credentials.is_worker() && options.join_token_file.is_none();
+        let has_joined = credentials.has_certificates() && (stored.join == join || finds_nodes);
         let needs_token = join.is_some() && (!has_joined || has_expired);
         let stored = UpToml { address, join, worker, is_name_tentative, ..stored };
         let mut machine =
@@ -178,6 +181,18 @@ impl Machine {
             )));
         }
         Ok(())
+    }
+
+    /// Fails if the machine of `--join` refuses the certificate of this one, as after a removal.
+    /// Any other error proves nothing, because the cluster may be down.
+    pub async fn check_not_removed(&self, member: &str) -> anyhow::Result<()> {
+        let tls = Some(self.client_tls()?);
+        let options = portwarden_client::Options { tls, ..Default::default() };
+        let client = Client::connect(vec![join::endpoint(member).to_string()], options)?;
+        match client.failing_fast().member_endpoints().await {
+            Err(error) if error.code() == Some(Code::Unauthenticated) => Err(error.into()),
+            _ => Ok(()),
+        }
     }
 
     /// Takes the ports and the backups from the settings if they have them, and otherwise from an

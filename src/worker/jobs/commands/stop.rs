@@ -131,6 +131,9 @@ impl Targets {
         let kind_of = |held: &v1::Allocation| kind_for(held.array());
         let mut left = mark_to_stop(client, &found, reason, for_good, kind_of, note).await?;
 
+        if !for_good {
+            note_lost_places(&left, note);
+        }
         give_up_lost_jobs(&mut left, note);
         if wait != Some(Duration::ZERO) {
             report.overdue =
@@ -254,6 +257,22 @@ pub async fn mark_to_stop(
         }
     }
     Ok(marked)
+}
+
+/// Tells an operator that the stop of a server is no restart, because its slot loses its place.
+fn note_lost_places(marked: &Marked, note: fn(&str)) {
+    let is_by_another = |held: &&v1::Allocation| {
+        let by = held.stop.as_ref().map_or("", |stop| &stop.by);
+        !["", &held.owner, &held.granted_by].contains(&by)
+    };
+    let servers = marked.values().filter(|held| !held.slot.is_empty()).filter(is_by_another);
+    let slots = servers.map(|held| &held.slot).unique().join(", ");
+    if !slots.is_empty() {
+        note(&format!(
+            "a slot keeps no place after a stop by another owner, so waiting requests can get the \
+             GPUs of {slots}"
+        ));
+    }
 }
 
 /// Removes the jobs on lost workers from `left`, because their machines may never return.

@@ -29,7 +29,8 @@ const FINISH_CHANGE: &str =
 const FREE_SPACE: &str = "Free some space on the file system of the data directory.";
 const FREE_PORTS: &str =
     "Stop programs that are no longer needed, or widen the range with `portwarden worker apply`.";
-const REJOIN: &str = "Then start it with another data directory, --join and a new --id.";
+const REJOIN: &str = "Then let it join with another data directory: `up` needs a new join token, \
+                      and `serve` a new --id.";
 const TRY_AGAIN: &str = "Try again. If this lasts, check the member's load and its log.";
 
 impl From<Problem> for v1::Problem {
@@ -522,8 +523,9 @@ fn refused_certificates(
     refused: &[RefusedCertificate],
     silent_holder: Option<NodeId>,
 ) -> v1::Problem {
-    let mut advice = "Repair the files of --cert and --ca before any restart, because only open \
-                      connections keep working. The nodes reload the files."
+    let mut advice = "Repair the certificate files before any restart, because only open \
+                      connections keep working. The nodes reload the files. A machine of `up` \
+                      needs its own files back, or must be removed and join again."
         .to_string();
     // `portwarden up` creates a new CA on an empty disk, which hides the id of the new cluster.
     if let Some(member) = silent_holder {
