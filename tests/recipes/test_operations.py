@@ -15,10 +15,9 @@ def test_troubleshooting_shows_the_real_messages(machine: Machine) -> None:
 
 
 def test_changes_of_a_worker(machine: Machine) -> None:
-    commands = blocks(sections("docs/guides/operations.md")["Change a worker"], "sh")
-    assert commands
+    commands, *_ = blocks(sections("docs/reference/settings.md")["Agents"], "sh")
     machine.up(gpus=2)
-    machine.run("".join(commands))
+    machine.run(commands)
     machine.run("portwarden run --gpus 2 --cpus 60 --port 27999 -- true", "alice")
 
 

@@ -86,15 +86,19 @@ impl Machine {
     }
 
     pub fn power_on(&mut self) {
-        self.init = self.hardware.boot(&self.files);
+        self.power_on_without_up();
         self.start_up("");
+    }
+
+    pub fn power_on_without_up(&mut self) {
+        self.init = self.hardware.boot(&self.files);
     }
 
     /// Boots a machine that is off with an empty disk and a new machine id. It keeps its address
     /// and the shared `/home`, and does not start portwarden.
     pub fn reinstall(&mut self) {
         self.hardware.replace_disk();
-        self.init = self.hardware.boot(&self.files);
+        self.power_on_without_up();
         self.sh("root", "tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id").ok();
     }
 

@@ -1,5 +1,6 @@
 //! Setting up, monitoring and upgrading a cluster.
 
+mod first_year;
 mod machines;
 mod reinstalled;
 mod request_logs;
