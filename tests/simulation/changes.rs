@@ -65,7 +65,7 @@ impl Sim {
     }
 
     /// Stops all hosts except those of the nodes and the operator, which saves processor time.
-    fn stop_workers(&mut self) {
+    pub fn stop_workers(&mut self) {
         let nodes = self.cluster.hosts();
         for host in 0..self.world.hosts() {
             if host != self.operator && !nodes.contains(&host) {

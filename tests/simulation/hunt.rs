@@ -186,6 +186,7 @@ fn has_phase_for(plan: &Plan, bug: Bug) -> bool {
         Bug::RestoreReusesTokens | Bug::UnverifiedNeverLost => plan.restores,
         Bug::MovedNodeVotesEarly => plan.checks_members,
         Bug::HungDiskIgnored => plan.changes_members && !plan.restores,
+        Bug::ServiceIgnoresIdentity | Bug::StartingServerCounts => plan.checks_services(),
         Bug::BacklogAbandoned => plan.checks_backlog,
         Bug::SlowVoteLost | Bug::ElectionInterrupted | Bug::TransferInterrupted => {
             plan.slow_sync.is_some()

@@ -22,6 +22,7 @@
 //! | [`moves`] | nodes that move to other machines, and copies of data directories |
 //! | [`spares`] | clusters that replace lost voters automatically |
 //! | [`changes`] | changes of the members during faults that do not end |
+//! | [`services`] | replicas of schedulers that call `Reconcile` during faults |
 //! | [`backlog`] | a leader that fails while it serves a long queue |
 //! | [`outage`] | a leader that continues after a time without a quorum |
 //! | [`sick_nodes`] | a leader that dies or leaves beside slow disks, low disks and narrow links |
@@ -57,6 +58,7 @@ mod restore;
 mod run;
 mod runner;
 mod scenario;
+mod services;
 mod sick_nodes;
 mod sim;
 mod site;

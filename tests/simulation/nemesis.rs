@@ -82,6 +82,16 @@ pub struct Planned {
 pub fn plan(rng: &mut StdRng, over: Duration) -> Vec<Planned> {
     let count = rng.random_range(3..=12);
     let kinds: Vec<usize> = (0..KINDS.len()).choose_multiple(rng, count);
+    schedule(&kinds, rng, over)
+}
+
+/// Like [`plan`], with the kinds that have these names.
+pub fn plan_among(names: &[&str], rng: &mut StdRng, over: Duration) -> Vec<Planned> {
+    let position = |name| KINDS.iter().position(|kind| kind.name == name).expect("a known kind");
+    schedule(&Vec::from_iter(names.iter().copied().map(position)), rng, over)
+}
+
+fn schedule(kinds: &[usize], rng: &mut StdRng, over: Duration) -> Vec<Planned> {
     // Some runs get one fault after the other, and some have long quiet phases.
     let pause_max = *[600, 2_000, 5_000].choose(rng).unwrap_or(&2_000);
     let lasts_max = *[1_000, 4_000, 12_000].choose(rng).unwrap_or(&4_000);
@@ -98,10 +108,9 @@ pub fn plan(rng: &mut StdRng, over: Duration) -> Vec<Planned> {
 }
 
 /// Injects the planned faults. At the end it stops all faults that are still active.
-pub fn inject_faults(sim: &mut Sim) -> Result<(), Failure> {
+pub fn inject(sim: &mut Sim, faults: Vec<Planned>, over: Duration) -> Result<(), Failure> {
     let began = sim.now();
-    let over = Duration::from_secs(sim.plan.seconds);
-    let mut next = sim.plan.faults.clone().into_iter().peekable();
+    let mut next = faults.into_iter().peekable();
     let mut ends: Vec<(Duration, End)> = Vec::new();
     while sim.now() - began < over {
         sim.step()?;

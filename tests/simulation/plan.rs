@@ -71,6 +71,11 @@ impl Plan {
         !self.faults.is_empty() && has_three_nodes && has_few_requests && !has_optional_phase
     }
 
+    /// Whether the run ends with [services](crate::services), because it has no other last phase.
+    pub fn checks_services(&self) -> bool {
+        !self.restores && !self.changes_members && !self.is_small()
+    }
+
     /// Derives the parameters from a seed.
     pub fn of(seed: u64, seconds: u64) -> Plan {
         let mut rng = StdRng::seed_from_u64(seed);

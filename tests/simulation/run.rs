@@ -1,6 +1,6 @@
 //! The phases of one run: the cluster starts, clients and workers use it while faults happen, the
-//! faults end, and the cluster must recover. Then everything is released, and some runs restore a
-//! backup or change the members during further faults.
+//! faults end, and the cluster must recover. Then everything is released, and the run ends with
+//! the restore of a backup, with changes of the members, or with services.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -117,7 +117,7 @@ impl Sim {
             self.start_agent(at);
             self.start_instances(at);
         }
-        nemesis::inject_faults(self)?;
+        nemesis::inject(self, self.plan.faults.clone(), Duration::from_secs(self.plan.seconds))?;
         let backup = self.reference().clone();
         self.heal()?;
         if let Some(block) = self.plan.blocks_leader {
@@ -136,6 +136,8 @@ impl Sim {
             self.restore(&backup)?;
         } else if self.plan.changes_members {
             self.check_changes_during_faults()?;
+        } else if self.plan.checks_services() {
+            self.check_services()?;
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use goldenscript::Context;
 use itertools::Itertools as _;
-use portwarden_client::ClientError;
+use portwarden_client::{Claim, ClientError};
 use portwarden_proto::v1;
 use portwarden_proto::v1::allocator_client::AllocatorClient;
 use portwarden_proto::v1::cluster_client::ClusterClient;
@@ -51,6 +51,8 @@ pub enum Call {
     },
     /// Claims port 40000 for the slot `web`, and waits for it on a lease. A repetition is a retry.
     Ensure(String, #[arg(key = "wait")] String),
+    /// Wants this many servers with one port each. Prints the numbers of servers and of offers.
+    Reconcile(u32),
     Confirm(String),
     /// Releases an allocation with the token of its last grant.
     Release(String),
@@ -139,6 +141,10 @@ impl Scenario {
                 Ok(grants.record(granted.map_err(describe_error)?))
             }),
             Call::Ensure(name, lease) => self.ensure(&name, &lease, node.unwrap_or("leader")),
+            Call::Reconcile(count) => self.spawn(async move {
+                let response = client.reconcile_with(reconcile_request(count)).await;
+                Ok(describe_service(response.map_err(describe_error)?))
+            }),
             Call::Confirm(name) => {
                 self.spawn_change(async move { client.confirm(&grants.last(&name)).await })
             }
@@ -237,6 +243,13 @@ impl Scenario {
                 self.spawn(async move {
                     let page = allocator.list(request).await.map_err(describe_status)?;
                     Ok(describe_first_page(page.get_ref()))
+                })
+            }
+            Call::Reconcile(count) => {
+                let request = self.request(reconcile_request(count));
+                self.spawn(async move {
+                    let response = allocator.reconcile(request).await.map_err(describe_status)?;
+                    Ok(describe_service(response.into_inner()))
                 })
             }
             Call::RemoveMachine => {
@@ -364,6 +377,21 @@ fn allocate_request(call: Call, leases: &Leases) -> v1::AllocateRequest {
         claim.uid = uid;
     }
     v1::AllocateRequest { claims: vec![claim], ..Default::default() }
+}
+
+fn reconcile_request(count: u32) -> v1::ReconcileRequest {
+    v1::ReconcileRequest {
+        service: "llm".into(),
+        count,
+        version: "v1".into(),
+        claim: Some(Claim::for_service().port("http").into()),
+        stop_all: count == 0,
+        ..Default::default()
+    }
+}
+
+fn describe_service(response: v1::ReconcileResponse) -> String {
+    format!("{} servers, {} to start", response.servers.len(), response.to_start.len())
 }
 
 fn read_options(stale: bool, min_revision: u64) -> Option<v1::ReadOptions> {
