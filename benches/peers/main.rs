@@ -10,6 +10,7 @@
 //! 3. The latency with a delay between the nodes ([`network`]).
 //! 4. The start of a job, the hand-over between jobs, and an array ([`jobs`]).
 //! 5. A cluster with many agents ([`agents`]), and one with a long queue ([`queue`]).
+//! 6. The cost of `Reconcile` at rest ([`services`]).
 
 mod agents;
 mod bare;
@@ -25,6 +26,7 @@ mod postgres;
 mod processes;
 mod queue;
 mod report;
+mod services;
 mod slow_disks;
 mod versions;
 
@@ -121,7 +123,8 @@ impl Args {
 }
 
 /// The parts of a run besides the workloads.
-const PARTS: [&str; 6] = ["failover", "slow-disks", "network", "jobs", "agents", "queue"];
+const PARTS: [&str; 7] =
+    ["failover", "slow-disks", "network", "jobs", "agents", "queue", "services"];
 
 /// The size of a run.
 struct Effort {
@@ -424,6 +427,10 @@ async fn measure_parts(args: &Args, dir: &Path, results: &mut Results) -> anyhow
     if args.wants("queue") {
         let ours = Ours::start(&args.binary, &dir.join("queue"), effort.workers).await?;
         results.queue = Some(queue::measure(&ours, &effort).await?);
+    }
+    if args.wants("services") {
+        let ours = Ours::start(&args.binary, &dir.join("services"), effort.workers).await?;
+        results.services = services::measure(&ours, &effort).await?;
     }
     Ok(())
 }

@@ -18,6 +18,7 @@ use super::failover::LeaderMove;
 use super::jobs::Jobs;
 use super::network::Latency;
 use super::queue::Queue;
+use super::services::ServiceRates;
 use super::slow_disks::{SERVED_WITHIN, Slow, SlowFailover};
 
 /// The name of a ratio, and the two series that it divides. A series has one value for each round.
@@ -186,6 +187,7 @@ pub struct Results {
     pub jobs: Vec<Jobs>,
     pub agents: Option<Agents>,
     pub queue: Option<Queue>,
+    pub services: Vec<ServiceRates>,
     #[serde(skip)]
     series: BTreeMap<String, Vec<f64>>,
     /// Each ratio is computed for each round. This is the median over the rounds.
@@ -336,6 +338,7 @@ impl Results {
             network_text(&self.network),
             self.agents.as_ref().and_then(agents_text),
             self.queue.as_ref().and_then(queue_text),
+            services_text(&self.services),
         ];
         sections.into_iter().flatten().join("\n\n")
     }
@@ -502,6 +505,18 @@ fn queue_text(queue: &Queue) -> Option<String> {
         format!("{what} | {without:.0} | {with:.0} | {:.2}", with / without)
     });
     table(&format!("per second, {workers} workers | no queue | {waiting} waiting | ratio"), rows)
+}
+
+fn services_text(tables: &[ServiceRates]) -> Option<String> {
+    let rows = tables.iter().map(|rates| {
+        let ServiceRates { servers, other_allocations, reconcile_per_second, list_per_second } =
+            rates;
+        let costs = list_per_second.iter().zip(reconcile_per_second).map(|(list, own)| list / own);
+        let [reconciles, lists] = [reconcile_per_second, list_per_second].map(|of| spread(of, 0));
+        let cost = spread(&costs.collect_vec(), 2);
+        format!("{servers} | {other_allocations} | {reconciles} | {lists} | {cost}")
+    });
+    table("servers | other allocations | Reconcile/s | List/s | cost in Lists", rows)
 }
 
 fn output(program: &str, args: &[&str]) -> String {
