@@ -1,10 +1,11 @@
-//! Judges the servers of a service by the table and the memory: which ones are old or proven, and
-//! which ones the service can spare.
+//! Judges the servers of a service by the table and the memory: which ones need a replacement, and
+//! which ones may stop now.
 
 use std::cmp::Reverse;
 
 use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
+use portwarden_table::WorkerName;
 
 use crate::memory::Memory;
 use crate::servers::{Condition, Roster, Server};
@@ -14,33 +15,43 @@ use crate::service::Service;
 #[derive(Debug, Clone)]
 pub(crate) struct Member {
     pub server: Server,
-    pub is_old: bool,
-    is_settled: bool,
+    pub needs_replacement: bool,
+    /// The planner waits for this server, because it starts or has changed its state recently.
+    is_changing: bool,
     pub is_proven: bool,
+}
+
+/// The order in which servers stop.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Usefulness {
+    Starting,
+    Unhealthy,
+    Unknown,
+    Working { stays: bool, is_proven: bool },
 }
 
 impl Member {
     fn new(server: &Server, service: &Service, memory: &Memory) -> Member {
-        let is_old = matches!(server.condition, Condition::Unhealthy | Condition::Unknown)
-            || server.is_on_draining_worker
-            || memory.is_outdated(&server.held.claim);
-        let is_settled = memory.is_settled(server, service.min_ready);
-        let is_proven = match server.condition {
-            Condition::Working => is_settled,
-            Condition::Starting => planted::is(Bug::StartingServerCounts),
-            _ => false,
+        let must_go = server.is_on_draining_worker || memory.is_outdated(&server.held.claim);
+        let is_settled = memory.settles_in(server, service.min_ready).is_zero();
+        let (is_failing, is_proven) = match server.condition {
+            Condition::Starting => (false, planted::is(Bug::StartingServerCounts)),
+            Condition::Working => (false, is_settled),
+            _ => (true, false),
         };
-        Member { server: server.clone(), is_old, is_settled, is_proven }
+
+        // A server that must go need not settle first. One whose health flaps would never do so.
+        let is_changing = server.condition == Condition::Starting || !(is_settled || must_go);
+        let needs_replacement = must_go || is_failing;
+        Member { server: server.clone(), needs_replacement, is_changing, is_proven }
     }
 
-    fn usefulness(&self) -> u8 {
+    fn usefulness(&self) -> Usefulness {
         match self.server.condition {
-            Condition::Starting => 0,
-            Condition::Unhealthy => 1,
-            Condition::Unknown => 2,
-            _ if self.is_old => 3,
-            _ if !self.is_proven => 4,
-            _ => 5,
+            Condition::Starting => Usefulness::Starting,
+            Condition::Unhealthy => Usefulness::Unhealthy,
+            Condition::Unknown => Usefulness::Unknown,
+            _ => Usefulness::Working { stays: !self.needs_replacement, is_proven: self.is_proven },
         }
     }
 }
@@ -53,9 +64,9 @@ pub(crate) struct Assessment {
     /// too, only one slot restarts.
     pub members: Vec<Member>,
     pub proven: usize,
-    pub old: usize,
-    /// All servers are settled, and none is shutting down.
-    is_calm: bool,
+    /// The workers of the servers that are changing or shutting down.
+    changing_on: Vec<WorkerName>,
+    broken_worker: Option<WorkerName>,
 }
 
 impl Assessment {
@@ -65,12 +76,18 @@ impl Assessment {
             .sorted_by_key(|member| (member.usefulness(), Reverse(member.server.held.grant.gang)))
             .collect_vec();
 
+        let changing = members.iter().filter(|member| member.is_changing);
+        let leaving = roster.servers.iter().filter(|server| server.is_shutting_down());
+        let changing = changing.map(|member| &member.server).chain(leaving);
         Assessment {
             count: memory.count(),
             proven: members.iter().filter(|member| member.is_proven).count(),
-            old: members.iter().filter(|member| member.is_old).count(),
-            is_calm: members.iter().all(|member| member.is_settled)
-                && !roster.servers.iter().any(Server::is_shutting_down),
+            changing_on: changing
+                .map(|server| server.held.worker.clone())
+                .sorted()
+                .dedup()
+                .collect(),
+            broken_worker: memory.broken_worker(service).cloned(),
             members,
         }
     }
@@ -79,33 +96,55 @@ impl Assessment {
         self.members.len()
     }
 
-    /// The count, plus one for an extra server while another one is old.
+    /// The count, plus one for an extra server while another one needs a replacement.
     pub fn target(&self) -> usize {
-        self.count + usize::from(self.count > 0 && self.old > 0)
+        self.target_with(self.members.iter())
+    }
+
+    fn target_with<'a>(&self, mut members: impl Iterator<Item = &'a Member>) -> usize {
+        let wants_extra = self.count > 0 && members.any(|member| member.needs_replacement);
+        self.count + usize::from(wants_extra)
+    }
+
+    /// Whether the service would request another server after the end of this one.
+    pub fn needs_place_of(&self, server: &Server) -> bool {
+        let others = self.members.iter().filter(|other| other.server.name() != server.name());
+        others.clone().count() < self.target_with(others)
     }
 
     /// Whether it is time to replace this server. It waits for all other changes, so a broken
-    /// version or an overload costs only one server. If most servers are proven, there is no
-    /// overload, and an unhealthy one need not wait.
+    /// version or an overload costs only one server.
     pub fn is_due(&self, member: &Member) -> bool {
-        let hangs = member.server.condition == Condition::Unhealthy && 2 * self.proven > self.count;
-        member.is_old && member.is_settled && (self.is_calm || hangs)
+        let may_begin = self.changing_on.is_empty() || self.hangs(member);
+        member.needs_replacement && !member.is_changing && may_begin
+    }
+
+    /// Whether an unhealthy server is no victim of an overload, because most servers are proven. Or
+    /// else the only changes are the failing starts on another worker, which may never end.
+    fn hangs(&self, member: &Member) -> bool {
+        let Server { condition, held, .. } = &member.server;
+        let broken_worker = self.broken_worker.as_ref().filter(|worker| **worker != held.worker);
+        let only_starts_fail = self.changing_on.iter().all(|worker| Some(worker) == broken_worker);
+        *condition == Condition::Unhealthy && (2 * self.proven > self.count || only_starts_fail)
+    }
+
+    /// Whether the failed starts of the caller's version are probably the fault of their workers,
+    /// because the version has worked elsewhere.
+    pub fn has_version_worked(&self, service: &Service) -> bool {
+        self.members.iter().any(|member| {
+            let Server { condition, held, .. } = &member.server;
+            let has_hung = *condition == Condition::Unhealthy && self.broken_worker.is_some();
+            (member.is_proven || has_hung) && service.has_version(&held.claim)
+        })
     }
 
     /// Whether the service can lose this server now, if it needs this many that work.
-    pub fn can_spare(&self, member: &Member, needed: usize) -> bool {
+    pub fn may_stop(&self, member: &Member, needed: usize) -> bool {
         let others_suffice = self.proven - usize::from(member.is_proven) >= needed;
         match member.server.condition {
             Condition::Starting => true,
             Condition::Working => others_suffice,
             _ => others_suffice || self.is_due(member),
         }
-    }
-
-    /// Whether the service would request another server after the end of this one.
-    pub fn needs_place_of(&self, server: &Server) -> bool {
-        let others = self.members.iter().filter(|other| other.server.name() != server.name());
-        let has_old = others.clone().any(|other| other.is_old);
-        others.count() < self.count + usize::from(self.count > 0 && has_old)
     }
 }

@@ -20,21 +20,23 @@
 //!
 //! # Terms
 //!
-//! - A server is *settled* once it has started, and has kept its state for `min_ready`. A working
-//!   server that is settled is *proven*.
-//! - A server is *old* if it is outdated, on a draining worker, unhealthy, or has lost its `run`.
+//! - A server is *settled* once it has kept its state for `min_ready`. A working server that is
+//!   settled is *proven*.
+//! - A server *needs a replacement* if it is outdated, on a draining worker, unhealthy, or has lost
+//!   its `run`.
 //!
 //! # Rules
 //!
 //! Each call applies these rules in order (`rules.rs`):
 //!
-//! 1. **Stop useless servers:** dead ones, and outdated ones that still start.
+//! 1. **Stop useless servers:** dead ones, outdated ones that still start, and unreachable ones
+//!    that the service no longer needs.
 //! 2. **Stop surplus servers,** the least useful first. A working server stops only if `count`
 //!    others are proven.
 //! 3. **Request missing servers.** Slots that have kept their places go first. A claim avoids the
 //!    workers with failed starts if it can, and waits in the queue if it fits nowhere.
-//! 4. **Replace one old server,** once all servers are settled. An extra server starts if it fits,
-//!    and rule 2 then stops the old one. Otherwise the old one stops first, provided that its
+//! 4. **Replace one server,** once the others are settled. An extra server starts if it fits, and
+//!    rule 2 then stops the old one. Otherwise the old one stops first, provided that its
 //!    replacement would get a place. If it would not, the extra server waits in the queue.
 //!
 //! The response then offers each uncollected grant to one replica at a time (`report.rs`).
@@ -42,7 +44,7 @@
 //! # Invariants
 //!
 //! - The planner touches only allocations with the caller's identity and the service's name.
-//! - It stops nothing that a recent call has wanted.
+//! - The count and the version of a recent call make no server surplus or outdated.
 //! - An empty memory only delays steps, because each timer starts with the first call.
 //!
 //! `tests/scripts` runs the example and the other cases.

@@ -1,14 +1,15 @@
 //! The leader's memory of one service: the recent calls, the age of each server's condition, and
 //! the failed starts.
 //!
-//! All timers use the service's own clock. It starts at 0 with the first call, and stands still
-//! while no calls arrive. So neither an election nor an outage makes a wish expire, or a server
-//! count as proven.
+//! A timer that can lead to a stop uses the service's own clock. That starts at 0 with the first
+//! call, and stands still while no calls arrive. So neither an election nor an outage makes a wish
+//! expire, or a server count as proven. Offers and starts use the real time, like the grants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use portwarden_table::{Allocation, Claim, InstanceName, Request, WorkerName, limits};
 
 use crate::servers::{Condition, Roster, Server};
@@ -35,8 +36,8 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub struct Memory {
     clock: Duration,
-    /// The time of the last call, on the caller's clock.
-    last_call: Option<Duration>,
+    /// The real time of the last call.
+    now: Duration,
     /// The different wishes of the last [`WISH_TTL`], each with the time of its last call. The
     /// oldest is first.
     wishes: Vec<(Wish, Duration)>,
@@ -46,7 +47,7 @@ pub struct Memory {
     slots: BTreeMap<InstanceName, Starts>,
     /// The last failure of each worker and version. The oldest is first.
     failed_starts: Vec<FailedStart>,
-    /// The number of old servers that were tried in vain for a replacement in place.
+    /// The number of servers that were tried in vain for a replacement in place.
     pub(crate) failed_trials: usize,
 }
 
@@ -64,7 +65,7 @@ struct Observation {
     condition: Condition,
     since: Duration,
     /// The server was seen starting, and is neither proven nor has it failed yet.
-    is_on_trial: bool,
+    is_new: bool,
     offers: u32,
     /// The time from which the grant may be offered again.
     offer_ends: Duration,
@@ -77,13 +78,15 @@ struct Starts {
     last: Duration,
 }
 
-/// The end of a server that nobody has asked for. The table does not store it.
+/// The way in which a server has failed. The table does not store the ends of allocations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
     /// No `run` has collected the grant.
     Uncollected,
     /// `description` is a predicate, such as "exited with 1".
     Ended { exit_code: Option<i32>, description: String },
+    /// The server still exists, and has an unhealthy mark with this reason.
+    Unhealthy(String),
 }
 
 #[derive(Debug, Clone)]
@@ -99,8 +102,10 @@ impl Memory {
 
     /// Advances the clock, and records the wish of a call. `now` is any monotonic time.
     pub(crate) fn record_call(&mut self, service: &Service, now: Duration) {
-        let elapsed = self.last_call.replace(now).map(|last| now.saturating_sub(last));
-        self.clock += elapsed.unwrap_or_default().min(CLOCK_STEP_MAX);
+        if !self.wishes.is_empty() {
+            self.clock += now.saturating_sub(self.now).min(CLOCK_STEP_MAX);
+        }
+        self.now = now;
         let clock = self.clock;
 
         let (count, priority) = (service.count, service.priority);
@@ -111,8 +116,8 @@ impl Memory {
             self.wishes_since = self.wishes.remove(0).1;
         }
 
-        self.failed_starts.retain(|failed| clock < failed.at + FAILURE_TTL);
-        self.slots.retain(|_, starts| clock < starts.last + FAILURE_TTL);
+        self.failed_starts.retain(|failed| now < failed.at + FAILURE_TTL);
+        self.slots.retain(|_, starts| now < starts.last + FAILURE_TTL);
     }
 
     pub(crate) fn wishes(&self) -> impl DoubleEndedIterator<Item = &Wish> {
@@ -158,7 +163,7 @@ impl Memory {
             roster.servers.binary_search_by(|server| server.name().cmp(name)).is_ok()
         };
         let ended: Vec<_> = self.servers.extract_if(.., |name, _| !is_present(name)).collect();
-        for (name, seen) in ended.into_iter().filter(|(_, seen)| seen.is_on_trial) {
+        for (name, seen) in ended.into_iter().filter(|(_, seen)| seen.is_new) {
             match failure_of(&name) {
                 // The only replica that has received the grant may have died.
                 Some(Failure::Uncollected) if seen.offers < 2 => {}
@@ -179,27 +184,26 @@ impl Memory {
             held: held.clone(),
             condition: *condition,
             since: clock,
-            is_on_trial: *condition == Condition::Starting,
+            is_new: *condition == Condition::Starting,
             offers: 0,
-            offer_ends: clock,
+            offer_ends: Duration::ZERO,
         });
         if seen.condition != *condition {
             (seen.condition, seen.since) = (*condition, clock);
         }
-        if !seen.is_on_trial {
+        if !seen.is_new {
             return;
         }
 
         match condition {
             Condition::Working if clock >= seen.since + min_ready => {
-                seen.is_on_trial = false;
+                seen.is_new = false;
                 self.record_success(held);
             }
             Condition::Unhealthy | Condition::Dead => {
-                seen.is_on_trial = false;
-                let reason = held.unhealthy.as_ref().map_or("", |mark| &mark.reason);
-                let description = format!("became unhealthy: {reason}");
-                self.record_failure(held, Failure::Ended { exit_code: None, description });
+                seen.is_new = false;
+                let reason = held.unhealthy.as_ref().map(|mark| mark.reason.clone());
+                self.record_failure(held, Failure::Unhealthy(reason.unwrap_or_default()));
             }
             _ => {}
         }
@@ -213,16 +217,12 @@ impl Memory {
         (since + min_ready).saturating_sub(self.clock)
     }
 
-    pub(crate) fn is_settled(&self, server: &Server, min_ready: Duration) -> bool {
-        server.condition != Condition::Starting && self.settles_in(server, min_ready).is_zero()
-    }
-
     // Failed starts.
 
     fn record_failure(&mut self, held: &Allocation, failure: Failure) {
         self.forget_failure(held);
         let (claim, worker) = (held.claim.clone(), held.worker.clone());
-        self.failed_starts.push(FailedStart { claim, worker, failure, at: self.clock });
+        self.failed_starts.push(FailedStart { claim, worker, failure, at: self.now });
 
         // A claim cannot avoid more workers.
         if self.failed_starts.len() > limits::EXCLUSIONS_MAX {
@@ -252,20 +252,27 @@ impl Memory {
         self.failed_starts.iter().rev().filter(|failed| service.has_version(&failed.claim))
     }
 
+    /// The worker on which starts fail, if there is only one. A server that becomes unhealthy may
+    /// be overloaded, and so says nothing about its worker.
+    pub(crate) fn broken_worker<'a>(&'a self, service: &'a Service) -> Option<&'a WorkerName> {
+        let failed = self.failed_starts(service).exactly_one().ok()?;
+        (!matches!(failed.failure, Failure::Unhealthy(_))).then_some(&failed.worker)
+    }
+
     // Offers.
 
     /// Whether a replica has recently received this grant.
     pub(crate) fn is_offered(&self, held: &Allocation) -> bool {
-        self.servers.get(held.name()).is_some_and(|seen| self.clock < seen.offer_ends)
+        self.servers.get(held.name()).is_some_and(|seen| self.now < seen.offer_ends)
     }
 
     /// The time for which a new grant is withheld, because the starts of its slot keep failing.
     pub(crate) fn start_delay(&self, held: &Allocation) -> Duration {
-        let is_new = self.servers.get(held.name()).is_none_or(|seen| seen.offers == 0);
+        let is_first_offer = self.servers.get(held.name()).is_none_or(|seen| seen.offers == 0);
         let starts = held.claim.slot.as_ref().and_then(|slot| self.slots.get(slot));
         match starts {
-            Some(starts) if is_new && starts.count >= IMMEDIATE_STARTS => {
-                (starts.last + RESTART_INTERVAL).saturating_sub(self.clock)
+            Some(starts) if is_first_offer && starts.count >= IMMEDIATE_STARTS => {
+                (starts.last + RESTART_INTERVAL).saturating_sub(self.now)
             }
             _ => Duration::ZERO,
         }
@@ -273,14 +280,14 @@ impl Memory {
 
     pub(crate) fn record_offer(&mut self, held: &Allocation) {
         let Some(seen) = self.servers.get_mut(held.name()) else { return };
-        seen.offer_ends = self.clock + OFFER_TTL * 2_u32.saturating_pow(seen.offers);
+        seen.offer_ends = self.now + OFFER_TTL * 2_u32.saturating_pow(seen.offers);
         seen.offers += 1;
 
         if seen.offers == 1
             && let Some(slot) = &held.claim.slot
         {
             let count = self.slots.get(slot).map_or(0, |starts| starts.count) + 1;
-            self.slots.insert(slot.clone(), Starts { count, last: self.clock });
+            self.slots.insert(slot.clone(), Starts { count, last: self.now });
         }
     }
 }

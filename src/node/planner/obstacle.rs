@@ -51,13 +51,14 @@ impl Obstacle {
             }
             (Some(theirs), _) => format!("{} of version {}", other.count, theirs.name),
         };
-        Obstacle::new(ObstacleKind::Disagreement, format!("a recent call has wanted {wanted}"))
+        Obstacle::new(ObstacleKind::Disagreement, format!("a recent call has requested {wanted}"))
     }
 
     pub(crate) fn start_failed(failed: &FailedStart, next_try_in: Option<Duration>) -> Obstacle {
         let (exit_code, description) = match &failed.failure {
-            Failure::Uncollected => (None, "was not collected by any `run`"),
-            Failure::Ended { exit_code, description } => (*exit_code, description.as_str()),
+            Failure::Uncollected => (None, "was not collected by any `run`".into()),
+            Failure::Ended { exit_code, description } => (*exit_code, description.clone()),
+            Failure::Unhealthy(reason) => (None, format!("became unhealthy: {reason}")),
         };
         let next = next_try_in.map(|delay| format!("; next try in {}", seconds(delay)));
         let (worker, next) = (&failed.worker, next.unwrap_or_default());
@@ -75,8 +76,13 @@ impl Obstacle {
         Obstacle::new(ObstacleKind::Refused, refusal.to_string())
     }
 
-    pub(crate) fn no_room(server: &Server) -> Obstacle {
+    pub(crate) fn no_place(server: &Server) -> Obstacle {
         let predicate = "stays, because its replacement would get no place";
+        Obstacle::about(ObstacleKind::NoRoom, &server.held, predicate)
+    }
+
+    pub(crate) fn too_few_servers(server: &Server) -> Obstacle {
+        let predicate = "stays until the other servers work";
         Obstacle::about(ObstacleKind::NoRoom, &server.held, predicate)
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_table::{Claim, InstanceName, LeaseId, Refusal, Request, State, WorkerName, limits};
 
-use crate::assessment::{Assessment, Member};
+use crate::assessment::Assessment;
 use crate::draft::{Draft, Steps};
 use crate::memory::{Failure, Memory};
 use crate::obstacle::Obstacle;
@@ -14,7 +14,7 @@ use crate::service::{Call, Template};
 
 /// A call begins no further step once it has this many. The next call continues.
 const STEPS_MAX: usize = 32;
-/// Most old servers that one call tries to replace in place. The next call tries the next ones.
+/// Most servers that one call tries to replace in place. The next call tries the next ones.
 const TRIALS_MAX: usize = 8;
 
 #[derive(Debug)]
@@ -43,14 +43,14 @@ pub fn plan(
     memory.record_call(service, now);
     memory.observe(&roster, service.min_ready, failure_of);
 
-    let (draft, servers) = (Draft::new(state, call), Assessment::new(&roster, service, memory));
-    let mut planner = Planner { call, memory, draft, roster, servers, obstacles: Vec::new() };
+    let (draft, assessment) = (Draft::new(state, call), Assessment::new(&roster, service, memory));
+    let mut planner = Planner { call, memory, draft, roster, assessment, obstacles: Vec::new() };
     planner.stop_useless();
     planner.stop_surplus();
     planner.withdraw_unwanted();
     if let Some(template) = &service.template {
         planner.request_missing(template);
-        planner.replace_old(template);
+        planner.replace_one(template);
     }
 
     #[cfg(any(test, feature = "testing"))]
@@ -62,9 +62,9 @@ struct Planner<'a> {
     call: &'a Call,
     memory: &'a mut Memory,
     draft: Draft,
-    /// This field and the next one follow the draft, apart from the steps of the last rule.
+    /// This field and the next one follow the draft.
     roster: Roster,
-    servers: Assessment,
+    assessment: Assessment,
     obstacles: Vec<Obstacle>,
 }
 
@@ -83,13 +83,14 @@ impl Planner<'_> {
     // Rule 1.
 
     fn stop_useless(&mut self) {
-        let is_whole = self.memory.knows_all_wishes() && self.servers.proven >= self.servers.count;
+        let Assessment { proven, count, .. } = self.assessment;
+        let has_enough = self.memory.knows_all_wishes() && proven >= count;
         let is_useless = |server: &&Server| match server.condition {
             Condition::Dead => true,
             Condition::Starting => self.memory.is_outdated(&server.held.claim),
-            // Otherwise an unreachable server gets a replacement in its slot, and stays until that
-            // is ready.
-            Condition::Unreachable => is_whole && !server.is_replaced,
+            // If the service needs a replacement, that starts in the same slot. The table then
+            // stops the unreachable server.
+            Condition::Unreachable => has_enough && !server.is_replaced,
             _ => false,
         };
         for server in self.roster.servers.iter().filter(is_useless).cloned().collect_vec() {
@@ -108,15 +109,16 @@ impl Planner<'_> {
     }
 
     fn next_surplus(&self) -> Option<Server> {
-        let servers = &self.servers;
-        if !self.memory.knows_all_wishes() || servers.size() <= servers.count {
+        let assessment = &self.assessment;
+        if !self.memory.knows_all_wishes() || assessment.size() <= assessment.count {
             return None;
         }
 
-        // An extra server stays, and the old one that it replaces has to go.
-        let has_extra = servers.size() == servers.target();
-        let member = servers.members.iter().find(|member| member.is_old || !has_extra)?;
-        servers.can_spare(member, servers.count).then(|| member.server.clone())
+        // An extra server stays, and the one that it replaces has to go.
+        let has_extra = assessment.size() == assessment.target();
+        let mut members = assessment.members.iter();
+        let member = members.find(|member| member.needs_replacement || !has_extra)?;
+        assessment.may_stop(member, assessment.count).then(|| member.server.clone())
     }
 
     // Rule 3.
@@ -126,7 +128,7 @@ impl Planner<'_> {
             return;
         }
 
-        let slots = self.open_slots(self.servers.target());
+        let slots = self.open_slots(self.assessment.target());
         for request in self.roster.requests.clone() {
             if !slot_of(&request).is_some_and(|slot| slots.contains(slot)) {
                 self.withdraw(&request, "surplus", true);
@@ -137,7 +139,7 @@ impl Planner<'_> {
     }
 
     fn request_missing(&mut self, template: &Template) {
-        for slot in self.open_slots(self.servers.count) {
+        for slot in self.open_slots(self.assessment.count) {
             if !self.request(template, &slot) {
                 return;
             }
@@ -146,43 +148,42 @@ impl Planner<'_> {
 
     // Rule 4.
 
-    fn replace_old(&mut self, template: &Template) {
-        let servers = &self.servers;
-        let can_begin = self.memory.knows_all_wishes() && servers.size() <= servers.count;
-        let due = servers.members.iter().filter(|member| servers.is_due(member));
-        if !can_begin || !self.can_step() || due.clone().next().is_none() {
+    fn replace_one(&mut self, template: &Template) {
+        let assessment = &self.assessment;
+        let (size, count) = (assessment.size(), assessment.count);
+        if !self.memory.knows_all_wishes() || size > count || !self.can_step() {
             return;
         }
-        let spare = due.filter(|member| servers.can_spare(member, servers.count - 1));
-        let spare = spare.map(|member| member.server.clone()).collect_vec();
-
-        // Until a server has proven this version, a failed start may be the fault of the version.
-        // So the extra server then tries the same worker again, and no running server is at risk.
-        let proves_version = |member: &Member| {
-            member.is_proven && template.version.matches(&member.server.held.claim)
-        };
-        let is_proven = servers.members.iter().any(proves_version);
-        let reach = if is_proven { Reach::Usable } else { Reach::Anywhere };
+        let due =
+            assessment.members.iter().filter(|member| assessment.is_due(member)).collect_vec();
+        let Some(first) = due.first().map(|member| member.server.clone()) else { return };
+        let stoppable = due.iter().filter(|member| assessment.may_stop(member, count - 1));
+        let stoppable = stoppable.map(|member| member.server.clone()).collect_vec();
 
         // A service below its count has no room for an extra server.
-        let is_whole = servers.size() == servers.count;
-        let extra = self.open_slots(servers.target()).pop().filter(|_| is_whole);
-        let mut draft = self.draft.clone();
-        if extra
-            .as_ref()
-            .is_some_and(|slot| self.claim_on(&mut draft, template, slot, reach).is_ok())
+        let extra = self.open_slots(assessment.target()).pop().filter(|_| size == count);
+        if extra.as_ref().is_some_and(|slot| self.start_extra(template, slot))
+            || self.replace_in_place(template, &stoppable)
         {
-            self.draft = draft;
             return;
         }
 
-        if self.replace_in_place(template, &spare) {
-            return;
-        }
-        self.obstacles.extend(spare.first().map(Obstacle::no_room));
+        self.obstacles.push(match stoppable.first() {
+            Some(server) => Obstacle::no_place(server),
+            None => Obstacle::too_few_servers(&first),
+        });
         if let Some(slot) = &extra {
             self.request(template, slot);
         }
+    }
+
+    /// Returns false if the extra server does not fit now.
+    fn start_extra(&mut self, template: &Template, slot: &InstanceName) -> bool {
+        // If a failed start may be the fault of the version, the extra server tries the same worker
+        // again. So no running server is at risk.
+        let has_worked = self.assessment.has_version_worked(&self.call.service);
+        let reach = if has_worked { Reach::Usable } else { Reach::Anywhere };
+        self.try_step(|planner, draft| planner.claim_on(draft, template, slot, reach)).is_ok()
     }
 
     /// Stops the first of these servers whose replacement would get a place, and requests that
@@ -196,7 +197,7 @@ impl Planner<'_> {
         };
 
         self.memory.failed_trials = 0;
-        self.draft = draft;
+        self.set_draft(draft);
         true
     }
 
@@ -236,7 +237,7 @@ impl Planner<'_> {
 
     /// The slots in which servers must start, so that the service has this size.
     fn open_slots(&self, size: usize) -> Vec<InstanceName> {
-        let missing = size.saturating_sub(self.servers.size());
+        let missing = size.saturating_sub(self.assessment.size());
         self.roster.open_slots(&self.draft.state, self.call, missing)
     }
 
@@ -253,13 +254,13 @@ impl Planner<'_> {
     fn stop_on(&self, draft: &mut Draft, server: &Server) -> Result<(), Refusal> {
         let held = &server.held;
         let will_leave = server.counts() && (held.is_supervised() || held.is_uncollected());
-        let for_good = !will_leave || !self.servers.needs_place_of(server);
+        let for_good = !will_leave || !self.assessment.needs_place_of(server);
 
         let reason = match server.condition {
             Condition::Dead => "only orphaned processes remain",
             Condition::Unhealthy => "unhealthy",
             Condition::Unknown => "its `run` is lost",
-            _ if self.servers.count > 0 && self.memory.is_outdated(&held.claim) => "outdated",
+            _ if self.assessment.count > 0 && self.memory.is_outdated(&held.claim) => "outdated",
             _ if server.is_on_draining_worker => "its worker is draining",
             _ => "surplus",
         };
@@ -272,8 +273,18 @@ impl Planner<'_> {
 
     /// Requests a server for the slot. Returns whether the slot now has a grant or a request.
     fn request(&mut self, template: &Template, slot: &InstanceName) -> bool {
-        self.roster.request_for(slot).is_some()
-            || self.step(|planner, draft| planner.claim_on(draft, template, slot, Reach::Queue))
+        let Some(waiting) = self.roster.request_for(slot) else {
+            return self
+                .step(|planner, draft| planner.claim_on(draft, template, slot, Reach::Queue));
+        };
+
+        // The request of another replica may be too large for a place that this version can use.
+        if !template.version.matches(&waiting.claims[0]) && self.can_step() {
+            let _ = self.try_step(|planner, draft| {
+                planner.claim_on(draft, template, slot, Reach::Anywhere)
+            });
+        }
+        true
     }
 
     /// Claims the best place within this reach.
@@ -307,16 +318,25 @@ impl Planner<'_> {
         if !self.can_step() {
             return false;
         }
-        let mut draft = self.draft.clone();
-        if let Err(refusal) = step(self, &mut draft) {
-            self.obstacles.push(Obstacle::refused(&refusal));
-            return false;
-        }
+        let result = self.try_step(step);
+        self.obstacles.extend(result.as_ref().err().map(Obstacle::refused));
+        result.is_ok()
+    }
 
+    fn try_step(
+        &mut self,
+        step: impl FnOnce(&Self, &mut Draft) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        let mut draft = self.draft.clone();
+        step(self, &mut draft)?;
+        self.set_draft(draft);
+        Ok(())
+    }
+
+    fn set_draft(&mut self, draft: Draft) {
         self.roster = Roster::read(&draft.state, self.call);
-        self.servers = Assessment::new(&self.roster, &self.call.service, self.memory);
+        self.assessment = Assessment::new(&self.roster, &self.call.service, self.memory);
         self.draft = draft;
-        true
     }
 }
 

@@ -12,17 +12,16 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_identity::Principal;
-use portwarden_table::SERVICE_LABEL as APP_LABEL;
 use portwarden_table::{
     Claim, Holder, InstanceName, Invalid, LabelKey, LabelValue, Millis, Placement, Policy,
-    Revision, Uid, check_count, check_priority, limits,
+    Revision, SERVICE_LABEL, Uid, check_count, check_priority, limits,
 };
 use sha2::{Digest as _, Sha256};
 
 /// Most servers of one service. Each call examines all of them.
 const COUNT_MAX: u32 = 1000;
 
-const SERVICE_LABEL: &str = "portwarden/service";
+const NAME_LABEL: &str = "portwarden/service";
 const VERSION_LABEL: &str = "portwarden/version";
 /// The label with a hash of the claim. After a restore, `run` claims specific ports and GPUs, so
 /// the stored claim no longer shows the request.
@@ -116,7 +115,7 @@ impl Service {
 impl Template {
     fn new(service: &LabelValue, version: LabelValue, claim: Claim) -> Result<Template, Invalid> {
         check_count("labels", claim.labels.len(), limits::LABELS_MAX - ADDED_LABELS)?;
-        let own_labels = [SERVICE_LABEL, VERSION_LABEL, CLAIM_LABEL];
+        let own_labels = [NAME_LABEL, VERSION_LABEL, CLAIM_LABEL];
         if let Some(key) = own_labels.iter().find(|key| claim.labels.contains_key(**key)) {
             return Err(Invalid::new("labels", key, "absent, because the cluster sets it"));
         }
@@ -141,9 +140,9 @@ impl Template {
         // `run --start-timeout` is the only limit on the time that a server needs to load.
         claim.confirm_within = Some(Millis(limits::SPAN_MAX_MS));
 
-        let app = claim.labels.get(APP_LABEL).unwrap_or(service).clone();
+        let app = claim.labels.get(SERVICE_LABEL).unwrap_or(service).clone();
         let values = [app, service.clone(), version.clone(), claim_hash.clone()];
-        for (key, value) in [APP_LABEL].into_iter().chain(own_labels).zip(values) {
+        for (key, value) in [SERVICE_LABEL].into_iter().chain(own_labels).zip(values) {
             claim.labels.insert(valid::<LabelKey>(key), value);
         }
         Ok(Template { claim, version: Version { name: version, claim_hash } })
@@ -173,7 +172,15 @@ pub struct Call {
 
 impl Call {
     pub fn new(service: Arc<Service>, caller: Option<Arc<Principal>>) -> Call {
-        let identity = caller.as_ref().map_or("", |caller| &caller.name);
+        // Root on a worker can become any user there. So a caller that is limited to one worker
+        // must not share a service with the same user elsewhere.
+        let identity = match caller.as_deref() {
+            Some(Principal { name, scope, .. }) if !scope.worker.is_empty() => {
+                format!("{name} {}", scope.worker)
+            }
+            Some(caller) => caller.name.to_string(),
+            None => String::new(),
+        };
         let prefix = format!("{}-{}-", service.name, hex_hash(identity.as_bytes(), 3));
         Call { service, caller, prefix }
     }
@@ -189,7 +196,7 @@ impl Call {
 
     /// Whether the claim has the label of the service, whoever has sent it.
     pub(crate) fn has_label(&self, claim: &Claim) -> bool {
-        claim.labels.get(SERVICE_LABEL) == Some(&self.service.name)
+        claim.labels.get(NAME_LABEL) == Some(&self.service.name)
     }
 
     /// Whether a claim with the prefix belongs to the service. The caller counts and not the owner,

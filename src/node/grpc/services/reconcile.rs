@@ -123,9 +123,13 @@ impl Round {
         }
     }
 
-    /// The lease comes first. If the cluster refuses it, for example for lack of disk space, it
-    /// would also refuse the replacement of a stopped server.
     async fn take_steps(&mut self, steps: &Steps) -> Result<(), Failure> {
+        // A full disk and the throttle refuse claims, but no stops. So a server could otherwise
+        // stop without a replacement.
+        if let Some(allocate) = steps.allocations(None).first() {
+            self.node.check_admitted(allocate, self.call.caller.as_ref())?;
+        }
+
         let mut lease = None;
         if steps.needs_lease() {
             let id = |_, outcome, _: &dyn convert::Lookup| match outcome {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use portwarden_planner::{Call, Memory};
 use portwarden_server::{CallError, Deadline, RETRY_AFTER};
-use portwarden_table::{InstanceName, Leader};
+use portwarden_table::Leader;
 use portwarden_util::guard;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
@@ -38,7 +38,8 @@ pub(crate) struct ServiceTurns(Mutex<Registry>);
 #[derive(Default)]
 struct Registry {
     term: Leader,
-    by_identity: BTreeMap<Option<Arc<str>>, BTreeMap<InstanceName, Entry>>,
+    /// The services of each identity, by their prefixes.
+    by_identity: BTreeMap<Option<Arc<str>>, BTreeMap<String, Entry>>,
     last_expiry: Option<Instant>,
 }
 
@@ -92,7 +93,7 @@ impl Registry {
 
         let identity = call.caller.as_ref().map(|caller| caller.name.clone());
         let services = self.by_identity.entry(identity).or_default();
-        let name = call.service.name();
+        let name = call.prefix().to_string();
         if services.len() >= SERVICES_PER_IDENTITY_MAX && !services.contains_key(&name) {
             let idle = services.iter().filter(|(_, entry)| entry.is_idle());
             let oldest =
@@ -105,14 +106,15 @@ impl Registry {
         Ok(entry.state.clone())
     }
 
-    /// Forgets the services without recent calls, at most once in each [`MEMORY_TTL`].
+    /// Forgets the services without recent calls, at most once in each [`MEMORY_TTL`]. No call
+    /// lasts that long, and a leader that cannot commit a step for so long has stepped down.
     fn expire(&mut self, now: Instant) {
         if self.last_expiry.is_some_and(|last| now < last + MEMORY_TTL) {
             return;
         }
         self.last_expiry = Some(now);
         self.by_identity.retain(|_, services| {
-            services.retain(|_, entry| now < entry.last_call + MEMORY_TTL || !entry.is_idle());
+            services.retain(|_, entry| now < entry.last_call + MEMORY_TTL);
             !services.is_empty()
         });
     }

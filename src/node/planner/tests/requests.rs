@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_identity::{Principal, Role, Scope};
 use portwarden_table::{Claim, Revision, make};
 
 use super::world::{self, World};
@@ -21,6 +22,17 @@ fn names_and_labels_never_change() {
         "llm-49915e-2.1b app=llm portwarden/claim=1ac2bd09f0372132 portwarden/service=llm \
          portwarden/version=v1"
     );
+}
+
+#[test]
+fn user_who_is_limited_to_a_worker_has_other_services() {
+    let prefix = |worker: &str| {
+        let scope = Scope { worker: worker.into(), ..Scope::default() };
+        let caller = Principal::new("unix:ann", Role::Scheduler, scope).unwrap();
+        let service = world::service("llm", 1, "v1", world::claim(1, None), 0);
+        Call::new(Arc::new(service), Some(Arc::new(caller))).prefix().to_string()
+    };
+    assert!(["", "w1", "w2"].map(prefix).iter().all_unique());
 }
 
 #[test]

@@ -54,6 +54,7 @@ enum Line {
     Fault(String, String),
     Crash(String),
     Hang(String),
+    Recover(String),
     KillRun {
         name: String,
         #[arg(key, optional)]
@@ -116,6 +117,7 @@ impl goldenscript::Runner for Runner {
             },
             Line::Crash(slot) => world.crash(&find(world, slot)?, 1),
             Line::Hang(slot) => world.set_hung(&find(world, slot)?, true),
+            Line::Recover(slot) => world.set_hung(&find(world, slot)?, false),
             Line::KillRun { name, orphans } => world.kill_run(&find(world, name)?, *orphans),
             Line::Phase(worker, phase) => {
                 let phase = WorkerPhase::ALL.iter().find(|known| known.name() == phase);

@@ -301,6 +301,15 @@ impl Node {
         self.parts.writer.propose_all(commands, caller, deadline)
     }
 
+    /// Fails if this node would refuse to propose the command now, for example on a full disk.
+    pub fn check_admitted(
+        &self,
+        command: &Command,
+        caller: Option<&Arc<Principal>>,
+    ) -> Result<(), CallError> {
+        self.parts.writer.check_admitted(command, caller)
+    }
+
     /// Makes a linearizable read. Works only on the leader.
     pub fn read(&self, deadline: Deadline) -> impl Future<Output = Result<Arc<Table>, CallError>> {
         self.parts.reader.read(deadline)

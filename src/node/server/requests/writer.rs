@@ -122,6 +122,15 @@ impl Writer {
         refused.into_iter().map(|answer| answer.unwrap_or_else(&mut next)).collect()
     }
 
+    /// Fails if this node would refuse to propose the command now.
+    pub fn check_admitted(
+        &self,
+        command: &Command,
+        caller: Option<&Arc<Principal>>,
+    ) -> Result<(), CallError> {
+        self.refusal(command, caller, self.refuses_growth().as_deref()).transpose().map(drop)
+    }
+
     /// Waits until a new or restarted leader has applied the entries that may raise its feature
     /// level. Otherwise it would refuse commands of a level that the cluster has.
     async fn wait_for_feature_level(&self, deadline: Deadline) -> Result<(), CallError> {
