@@ -16,6 +16,8 @@ use crate::service::Service;
 pub(crate) struct Member {
     pub server: Server,
     pub needs_replacement: bool,
+    /// The server is outdated, or its worker is draining.
+    must_go: bool,
     /// The planner waits for this server, because it starts or has changed its state recently.
     is_changing: bool,
     pub is_proven: bool,
@@ -43,7 +45,7 @@ impl Member {
         // A server that must go need not settle first. One whose health flaps would never do so.
         let is_changing = server.condition == Condition::Starting || !(is_settled || must_go);
         let needs_replacement = must_go || is_failing;
-        Member { server: server.clone(), needs_replacement, is_changing, is_proven }
+        Member { server: server.clone(), needs_replacement, must_go, is_changing, is_proven }
     }
 
     fn usefulness(&self) -> Usefulness {
@@ -64,6 +66,8 @@ pub(crate) struct Assessment {
     /// too, only one slot restarts.
     pub members: Vec<Member>,
     pub proven: usize,
+    /// A server is proven, and stays.
+    has_good_server: bool,
     /// The workers of the servers that are changing or shutting down.
     changing_on: Vec<WorkerName>,
     broken_worker: Option<WorkerName>,
@@ -82,6 +86,7 @@ impl Assessment {
         Assessment {
             count: memory.count(),
             proven: members.iter().filter(|member| member.is_proven).count(),
+            has_good_server: members.iter().any(|member| member.is_proven && !member.must_go),
             changing_on: changing
                 .map(|server| server.held.worker.clone())
                 .sorted()
@@ -119,13 +124,21 @@ impl Assessment {
         member.needs_replacement && !member.is_changing && may_begin
     }
 
-    /// Whether an unhealthy server is no victim of an overload, because most servers are proven. Or
-    /// else the only changes are the failing starts on another worker, which may never end.
+    /// Whether an unhealthy server need not wait for the other changes. That is so if:
+    ///
+    /// - most servers are proven, so there is no overload, or
+    /// - it must go anyway, and a server that stays is proven, or
+    /// - the only changes are the failing starts on another worker, which may never end.
     fn hangs(&self, member: &Member) -> bool {
         let Server { condition, held, .. } = &member.server;
+        if *condition != Condition::Unhealthy {
+            return false;
+        }
+
         let broken_worker = self.broken_worker.as_ref().filter(|worker| **worker != held.worker);
-        let only_starts_fail = self.changing_on.iter().all(|worker| Some(worker) == broken_worker);
-        *condition == Condition::Unhealthy && (2 * self.proven > self.count || only_starts_fail)
+        2 * self.proven > self.count
+            || (member.must_go && self.has_good_server)
+            || self.changing_on.iter().all(|worker| Some(worker) == broken_worker)
     }
 
     /// Whether the failed starts of the caller's version are probably the fault of their workers,
