@@ -1,8 +1,8 @@
 //! The client library: typed calls to a portwarden cluster, with retries, leases and watches.
 //!
-//! A scheduler should take the short path of `docs/guides/schedulers.md`. It calls
-//! [`Client::ensure`] with a slot and [`Claim::handover`], and `portwarden run` supervises the
-//! server. A program that supervises its instance itself holds an allocation:
+//! A scheduler calls [`Client::reconcile`] in a loop, and `portwarden run` supervises its servers
+//! (`docs/guides/schedulers.md`). A program that supervises its instance itself holds an
+//! allocation:
 //!
 //! ```no_run
 //! use std::time::Duration;
