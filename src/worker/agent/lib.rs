@@ -209,10 +209,10 @@ impl Agent {
     pub async fn register(mut self) -> Result<(), AgentError> {
         let worker = register::find(&self.client, &self.worker).await?.unwrap_or_default();
         let is_in_use = worker.phase() == v1::WorkerPhase::Ready;
-        let record = worker.spec.unwrap_or_default();
+        let record = worker.spec.clone().unwrap_or_default();
 
         if let Some(other) = record.identity.clone().filter(|other| *other != self.identity) {
-            if self.options.is_reinstallation_of(&record) {
+            if self.options.is_reinstallation_of(&worker) {
                 if is_in_use {
                     warn!(
                         worker = self.worker,

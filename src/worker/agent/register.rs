@@ -44,12 +44,20 @@ pub enum TakeOver {
     /// The worker has the address in the options, which must be one of this host. The machine then
     /// counts as reinstalled, and its allocations end as after a reboot.
     AtOwnAddress,
+    /// Like `AtOwnAddress`, but only after a restore. A loopback address is one of every host, and
+    /// the hosts may share a home directory with the data of `up`.
+    AtLoopback,
 }
 
 impl WorkerOptions {
     /// Whether this host replaces the machine in the record, whatever its machine id is.
-    pub(super) fn is_reinstallation_of(&self, record: &v1::WorkerSpec) -> bool {
-        self.take_over == TakeOver::AtOwnAddress && self.spec.address == record.address
+    pub(super) fn is_reinstallation_of(&self, worker: &v1::Worker) -> bool {
+        let is_allowed = match self.take_over {
+            TakeOver::Never | TakeOver::IfUnused => false,
+            TakeOver::AtOwnAddress => true,
+            TakeOver::AtLoopback => worker.phase() == v1::WorkerPhase::Unverified,
+        };
+        is_allowed && worker.spec.as_ref().is_some_and(|record| record.address == self.spec.address)
     }
 
     /// Takes the amounts that the flags do not name from the host.
@@ -86,7 +94,8 @@ pub async fn attempt(
     identity: &v1::Identity,
 ) -> Result<(), AgentError> {
     let spec = v1::WorkerSpec { identity: Some(identity.clone()), ..options.spec.clone() };
-    let Some(record) = find(client, name).await?.and_then(|worker| worker.spec) else {
+    let worker = find(client, name).await?.unwrap_or_default();
+    let Some(record) = worker.spec.clone() else {
         if spec.address.is_empty() {
             return Err(AgentError::NoSuchWorker { worker: name.into() });
         }
@@ -110,8 +119,12 @@ pub async fn attempt(
         Some(known) if known.is_same_machine(identity) => {
             client.worker_update(name, spec.clone(), vec![IDENTITY.into()]).await?;
         }
-        Some(old) if options.is_reinstallation_of(&record) => {
-            check_silent(client, name, &old, &record.address).await?;
+        Some(old) if options.is_reinstallation_of(&worker) => {
+            // The table checks this itself, but only in the other phases.
+            if worker.phase() == v1::WorkerPhase::Unverified && agent_reports(client, name).await? {
+                let (worker, address) = (name.into(), record.address);
+                return Err(AgentError::OtherMachine { worker, machine: old, address });
+            }
             record_reinstallation(client, name, old, identity).await?;
         }
         Some(machine) if options.take_over != TakeOver::IfUnused => {
@@ -143,25 +156,11 @@ pub async fn attempt(
     Ok(())
 }
 
-/// Fails if the old agent of an `UNVERIFIED` worker reports. The table checks that only in the
-/// other phases.
-async fn check_silent(
-    client: &Client,
-    name: &str,
-    old: &v1::Identity,
-    address: &str,
-) -> Result<(), AgentError> {
-    let phase = find(client, name).await?.map(|worker| worker.phase());
-    if phase != Some(v1::WorkerPhase::Unverified) {
-        return Ok(());
-    }
-
+/// A leader of 0.8.0 shows a recent report only by its age.
+async fn agent_reports(client: &Client, name: &str) -> Result<bool, ClientError> {
     let request = v1::ListUsageRequest { worker: name.into(), ..Default::default() };
-    if client.worker_usage(request).await?.items.iter().any(|usage| usage.agent_reports) {
-        let (worker, address) = (name.into(), address.into());
-        return Err(AgentError::OtherMachine { worker, machine: old.clone(), address });
-    }
-    Ok(())
+    let usages = client.worker_usage(request).await?.items;
+    Ok(usages.iter().any(|usage| usage.agent_reports || usage.age_ms.is_some()))
 }
 
 /// Gives the worker to a machine with a new machine id.
@@ -391,6 +390,9 @@ mod tests {
         let (phase, by) = (table::WorkerPhase::Lost, table::Actor::Leader(node.leader()));
         node.apply(table::Command::SetWorkerPhase { name: "w".parse().unwrap(), phase, by }).await;
         let error = attempt(&client, "w", &at("elsewhere"), &new).await.unwrap_err();
+        assert!(matches!(error, AgentError::OtherMachine { .. }), "{error}");
+        let at_loopback = WorkerOptions { take_over: TakeOver::AtLoopback, ..at(&watched.address) };
+        let error = attempt(&client, "w", &at_loopback, &new).await.unwrap_err();
         assert!(matches!(error, AgentError::OtherMachine { .. }), "{error}");
         assert_eq!(recorded().await, Some(old));
 

@@ -91,9 +91,7 @@ fn flag_names(command: &str) -> impl Iterator<Item = &str> {
 /// Writes the unit, and starts it.
 pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<Installed> {
     machine.open(options.join_token_file.as_deref()).await?.close().await;
-    if let Some(member) = &options.join {
-        machine.check_not_removed(member).await?;
-    }
+    machine.check_not_removed().await?;
 
     let own = std::env::current_exe()?;
     let (program, copied_from) = if needs_copy(&own)? {

@@ -183,9 +183,10 @@ impl Machine {
         Ok(())
     }
 
-    /// Fails if the machine of `--join` refuses the certificate of this one, as after a removal.
+    /// Fails if the machine that this one has joined refuses its certificate, as after a removal.
     /// Any other error proves nothing, because the cluster may be down.
-    pub async fn check_not_removed(&self, member: &str) -> anyhow::Result<()> {
+    pub async fn check_not_removed(&self) -> anyhow::Result<()> {
+        let Some(member) = &self.stored.join else { return Ok(()) };
         let tls = Some(self.client_tls()?);
         let options = portwarden_client::Options { tls, ..Default::default() };
         let client = Client::connect(vec![join::endpoint(member).to_string()], options)?;
@@ -494,7 +495,11 @@ impl Machine {
         let fields =
             if self.stored.address.is_some() { vec!["address".into()] } else { Vec::new() };
         // `Machine::new` has checked that the address is one of this host.
-        let take_over = TakeOver::AtOwnAddress;
+        let take_over = if self.stored.address.is_some() {
+            TakeOver::AtOwnAddress
+        } else {
+            TakeOver::AtLoopback
+        };
         let options = WorkerOptions { spec, fields, take_over, ..WorkerOptions::default() };
         let host = Arc::new(Linux::new(Box::new(Driver::new(None))));
         Agent::new(client.clone(), host, self.worker(), agent::INTERVAL, options)
