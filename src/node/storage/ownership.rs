@@ -12,9 +12,9 @@
 //!
 //! The path itself may have symbolic links of trusted users, such as one to another disk.
 //!
-//! The check skips the entries of the data directory that have `backup` in their name, because
-//! operators copy, link and hand over backups. No node opens a file there that exists already, and
-//! [`check_backup_dir`] covers the directory itself.
+//! The check skips the entries of the data directory that have `backup` in their name, and backup
+//! files anywhere, because operators copy, link and hand over backups. No node opens such a file
+//! that exists already, and [`check_backup_dir`] covers the path to the directory.
 //!
 //! A process cannot change the permissions of a volume that a container gets. So it also trusts:
 //!
@@ -83,22 +83,13 @@ pub fn secure_dir(dir: &Path) -> Result<(), StoreError> {
     Trusted::by_this_process().map_err(StoreError::io(dir, "cannot be checked"))?.secure(dir)
 }
 
-/// Checks that no other account has planted a link in place of the directory for backups.
+/// Checks that no other account has planted a link on the way to the directory for backups.
 ///
 /// # Errors
 ///
-/// Fails if the path is a symbolic link of such an account, or if that is unknown.
+/// Fails if the path leads through a symbolic link of such an account, or if that is unknown.
 pub fn check_backup_dir(dir: &Path) -> io::Result<()> {
-    // With a final slash, the kernel would follow the link.
-    let entry = match dir.components().as_path().symlink_metadata() {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        entry => entry?,
-    };
-    if entry.is_symlink() && !Trusted::by_this_process()?.users.contains(&entry.uid()) {
-        let owner = entry.uid();
-        return Err(io::Error::other(format!("it is a link of the user with the id {owner}")));
-    }
-    Ok(())
+    Trusted::by_this_process()?.check_links(&std::path::absolute(dir)?)
 }
 
 /// Opens a file in the data directory of any user, for reading.
@@ -176,6 +167,33 @@ impl Trusted {
         Ok(())
     }
 
+    /// Checks the owner of each link in the existing part of a path, and in the paths of their
+    /// targets.
+    fn check_links(&self, path: &Path) -> io::Result<()> {
+        // With a final slash, the kernel would follow a link.
+        let path: PathBuf = path.components().collect();
+        for step in steps_to(&path) {
+            let entry = match step.symlink_metadata() {
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+                entry => entry?,
+            };
+            if !entry.is_symlink() {
+                continue;
+            }
+            if !self.users.contains(&entry.uid()) {
+                let (link, owner) = (step.display(), entry.uid());
+                return Err(io::Error::other(format!(
+                    "{link} is a link of the user with the id {owner}"
+                )));
+            }
+
+            // This fails for a loop of links, and so bounds the recursion.
+            step.metadata()?;
+            self.check_links(&step.parent().unwrap_or(step).join(step.read_link()?))?;
+        }
+        Ok(())
+    }
+
     /// Checks everything in a directory, except the entries that it `skips`. If other accounts can
     /// write to the directory, this closes it first.
     ///
@@ -222,7 +240,11 @@ impl Trusted {
         }
 
         self.check_owner(path, &metadata)?;
-        if metadata.is_dir() { self.secure_content(path, is_dedicated, |_| false) } else { Ok(()) }
+        if metadata.is_dir() {
+            self.secure_content(path, is_dedicated, is_backup_file)
+        } else {
+            Ok(())
+        }
     }
 
     fn check_owner(&self, path: &Path, metadata: &Metadata) -> Result<(), StoreError> {
@@ -253,6 +275,10 @@ fn steps_to(path: &Path) -> Vec<&Path> {
     let mut steps: Vec<_> = path.ancestors().collect();
     steps.reverse();
     steps
+}
+
+fn is_backup_file(name: &OsStr) -> bool {
+    name.to_string_lossy().ends_with(".backup")
 }
 
 fn create_if_missing(dir: &Path, mode: u32) -> Result<(), StoreError> {

@@ -90,7 +90,7 @@ fn backups_can_be_copied_linked_and_handed_over() {
     wait_for_backup_in("/var/lib/portwarden/backups");
     up.terminate();
 
-    root("cp -al backups /var/copy && cp -al backups backups.old && chown -R alice backups");
+    root("cp -al backups /var/copy && cp -al backups daily && chown -R alice backups");
     machine.up("root", "").terminate();
 
     root("rm -r backups && mkdir /var/disk && ln -s /var/disk backups");
@@ -98,8 +98,15 @@ fn backups_can_be_copied_linked_and_handed_over() {
     wait_for_backup_in("/var/disk");
     up.terminate();
 
-    root("mkdir /var/victim && ln -sfn /var/victim backups && chown -h alice backups");
-    let up = machine.up("root", "");
-    up.wait_for_stderr("it is a link of the user with the id");
-    assert_eq!(root("ls -A /var/victim"), "");
+    // The planted link is the directory itself, or the target of root's link.
+    root("mkdir /var/victim && ln -s /var/victim /var/planted && chown -h alice /var/planted");
+    for plant in
+        ["ln -sfn /var/victim backups && chown -h alice backups", "ln -sfn /var/planted backups"]
+    {
+        root(plant);
+        let mut up = machine.up("root", "");
+        up.wait_for_stderr("is a link of the user with the id");
+        up.terminate();
+        assert_eq!(root("ls -A /var/victim"), "");
+    }
 }
