@@ -18,8 +18,10 @@ use crate::guard;
 
 /// The size of the queue, which is enough for about 20 000 lines.
 const QUEUE_MAX_BYTES: usize = 4 << 20;
-/// How long an exit waits for the reader.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an exit waits for the reader: first for all lines, and then for the last ones.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The size of these last lines, which is enough for a backtrace.
+const LAST_LINES_MAX_BYTES: usize = 16 << 10;
 
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 
@@ -53,8 +55,9 @@ pub fn start_queue() -> io::Result<()> {
 /// Waits until the queued lines are written, for at most 2 s. Call it before the process exits.
 pub fn flush() {
     if let Some(queue) = QUEUE.get() {
-        let is_busy = |state: &mut State| state.is_busy;
-        drop(queue.emptied.wait_timeout_while(guard(&queue.state), FLUSH_TIMEOUT, is_busy));
+        queue.wait_until_empty();
+        guard(&queue.state).shorten_to(LAST_LINES_MAX_BYTES);
+        queue.wait_until_empty();
     }
 }
 
@@ -87,19 +90,29 @@ impl State {
         self.bytes -= line.len();
         Some(line)
     }
+
+    /// Drops the oldest lines, but never the newest one.
+    fn shorten_to(&mut self, max_bytes: usize) {
+        while self.bytes > max_bytes && self.lines.len() > 1 {
+            self.pop();
+            self.dropped += 1;
+        }
+    }
 }
 
 impl Queue {
     fn push(&self, line: Vec<u8>) {
         let mut state = guard(&self.state);
-        while state.bytes + line.len() > QUEUE_MAX_BYTES && state.pop().is_some() {
-            state.dropped += 1;
-        }
-
         state.bytes += line.len();
         state.lines.push_back(line);
+        state.shorten_to(QUEUE_MAX_BYTES);
         state.is_busy = true;
         self.filled.notify_one();
+    }
+
+    fn wait_until_empty(&self) {
+        let is_busy = |state: &mut State| state.is_busy;
+        drop(self.emptied.wait_timeout_while(guard(&self.state), FLUSH_TIMEOUT, is_busy));
     }
 
     /// Waits for a line, and writes it.
