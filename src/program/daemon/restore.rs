@@ -152,7 +152,7 @@ pub async fn check_cluster_is_down(backup: &Backup, tls: Option<ClientTls>) -> a
     Err(conflict(format!(
         "--replace: first check whether a node has a newer log than this backup, because its \
          cluster may still run: {alive}. If `portwarden status` shows a leader, replace only the \
-         lost node: `portwarden member remove ID`, then start a new one with --join. Otherwise \
+         lost node: `portwarden member remove`, then let a new one join. Otherwise \
          stop all nodes, and run `portwarden recover --inspect` on each. If something else \
          listens at these addresses, pass --force"
     )))

@@ -113,8 +113,6 @@ fn page_leads_from_the_first_machine_to_a_restore_on_reinstalled_ones() {
     follow(&mut machines, &steps("Restore a backup"));
     follow(&mut machines, &steps("Install three machines")[1..]);
     follow(&mut machines, &steps("Add workers"));
-    // The shared home has survived the reinstallation.
-    run(&machines[0], "rm fleet.token");
     follow(&mut machines, &steps("Give a scheduler"));
 
     wait_for_three_voters(&machines[0]);
