@@ -18,8 +18,8 @@ import (
 const (
 	attemptTimeout = 3 * time.Second
 	retryDelay     = 100 * time.Millisecond
-	// shortestAttempt is the time that a retry needs. If the deadline cut it short, it would turn
-	// "not done" into "outcome unknown".
+	// shortestAttempt is the time that an attempt needs after a failure or a wait. If the deadline
+	// cut it short, it would turn "not done" into "outcome unknown".
 	shortestAttempt = 250 * time.Millisecond
 	// A node that has had less than shortestSilence for its response does not count as hanging.
 	shortestSilence = 50 * time.Millisecond
@@ -88,6 +88,10 @@ func effectOf(method string) effect {
 // call makes all attempts of a call. With `inDoubt`, one of them has had an unknown outcome, and
 // may still be in flight.
 func call[T any](ctx context.Context, c *Client, method string, effect effect, request any) (response T, inDoubt bool, err error) {
+	return callInLane[T](ctx, c, laneOf(method), method, effect, request)
+}
+
+func callInLane[T any](ctx context.Context, c *Client, lane lane, method string, effect effect, request any) (response T, inDoubt bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 
@@ -99,11 +103,15 @@ func call[T any](ctx context.Context, c *Client, method string, effect effect, r
 	// Each endpoint keeps only its last error.
 	causes := make([]error, len(c.endpoints))
 	var last *failure
-	for number := 0; c.waitForTurn(ctx, method); number++ {
+	for number := 0; ctx.Err() == nil; number++ {
+		if err := c.waitForTurn(ctx, lane); err != nil {
+			return response, inDoubt, callError(last, inDoubt, errors.Join(append(causes, err)...))
+		}
+
 		index := c.preferred.Load()
 		var failed *failure
-		response, failed = attempt[T](ctx, c, index, method, body, c.shares(effect, number))
-		<-c.inFlight[laneOf(method)]
+		response, failed = attempt[T](ctx, c, index, lane, method, body, c.shares(effect, number))
+		<-c.inFlight[lane]
 		if failed == nil {
 			return response, inDoubt, nil
 		}
@@ -121,16 +129,22 @@ func call[T any](ctx context.Context, c *Client, method string, effect effect, r
 	return response, inDoubt, callError(last, inDoubt, errors.Join(append(causes, ctx.Err())...))
 }
 
-// waitForTurn takes a place among the requests in flight, and returns false if the context ends first.
-func (c *Client) waitForTurn(ctx context.Context, method string) bool {
-	if ctx.Err() != nil {
-		return false
-	}
+// waitForTurn takes a place among the requests in flight. It waits only while there is time for an attempt.
+func (c *Client) waitForTurn(ctx context.Context, lane lane) error {
 	select {
-	case c.inFlight[laneOf(method)] <- struct{}{}:
-		return true
+	case c.inFlight[lane] <- struct{}{}:
+		return nil
+	default:
+	}
+
+	deadline, _ := ctx.Deadline()
+	ctx, cancel := context.WithDeadline(ctx, deadline.Add(-shortestAttempt))
+	defer cancel()
+	select {
+	case c.inFlight[lane] <- struct{}{}:
+		return nil
 	case <-ctx.Done():
-		return false
+		return fmt.Errorf("the call was still waiting behind other calls of this client: %w", ctx.Err())
 	}
 }
 
@@ -148,14 +162,14 @@ func (c *Client) shares(effect effect, earlierAttempts int) int {
 }
 
 // attempt sends the request to one endpoint. If that fails, this and all later calls avoid the node.
-func attempt[T any](ctx context.Context, c *Client, index int64, method string, body []byte, shares int) (T, *failure) {
+func attempt[T any](ctx context.Context, c *Client, index int64, lane lane, method string, body []byte, shares int) (T, *failure) {
 	deadline, _ := ctx.Deadline()
 	left := time.Until(deadline)
 	attemptCtx, cancel := context.WithTimeout(ctx, min(max(left/time.Duration(shares), shortestAttempt), attemptTimeout))
 	defer cancel()
 
 	pool := c.endpoints[index].connections()
-	response, failed := decode[T](c.post(attemptCtx, pool, method, body))
+	response, failed := decode[T](c.post(attemptCtx, pool, lane, method, body))
 	isCutShort := errors.Is(ctx.Err(), context.Canceled) || left < shortestSilence
 	if failed == nil || failed.outcome == refused || isCutShort {
 		return response, failed
@@ -164,7 +178,7 @@ func attempt[T any](ctx context.Context, c *Client, index int64, method string, 
 	c.preferred.CompareAndSwap(index, (index+1)%int64(len(c.endpoints)))
 	// A node that requests a pause is only busy, and new connections would add to its load.
 	if failed.status.RetryAfter == 0 {
-		c.endpoints[index].recordFailure(pool)
+		c.endpoints[index].recordFailure(pool, failed.isFromNode())
 	}
 	return response, failed
 }

@@ -27,6 +27,8 @@ const (
 	found   = `{"allocation": {"name": "other", ` + facts + `}, "created": false, "revision": "7"}`
 	// lost closes the connection without a response.
 	lost = "lost"
+	// hangs sends no response until the client closes the connection.
+	hangs = "hangs"
 )
 
 var (
@@ -62,6 +64,10 @@ func (s *script) ServeHTTP(response http.ResponseWriter, request *http.Request) 
 	next := `{"revision": "7"}`
 	if len(s.responses) > 0 {
 		next, s.responses = s.responses[0], s.responses[1:]
+	}
+	if next == hangs {
+		<-request.Context().Done()
+		return
 	}
 	if next == lost {
 		panic(http.ErrAbortHandler)
@@ -202,8 +208,101 @@ func TestStructThatEmbedsAnAllocationKeepsItsFields(t *testing.T) {
 func TestDefaultsDoNotChangeTheClaimOfTheCaller(t *testing.T) {
 	claim := Claim{Ports: []PortRequest{{}}, GPUs: &GPURequest{}}
 	sent := claim.withDefaults()
-	if sent.Ports[0].Count != 1 || sent.GPUs.Count != 1 || claim.Ports[0].Count != 0 || claim.GPUs.Exclusive {
+	if sent.Ports[0].Count != 1 || !sent.GPUs.Exclusive || claim.Ports[0].Count != 0 || claim.GPUs.Exclusive {
 		t.Errorf("%+v has become %+v", claim, sent)
+	}
+}
+
+func TestCountOfZeroRequestsNoGPU(t *testing.T) {
+	if sent := (Claim{GPUs: &GPURequest{}}).withDefaults(); sent.GPUs.Count != 0 {
+		t.Errorf("sent %+v", sent.GPUs)
+	}
+}
+
+func TestVariableWithoutAnEndpointIsAnError(t *testing.T) {
+	t.Setenv("PORTWARDEN_ENDPOINTS", ",")
+	if _, err := New(Config{}); err == nil {
+		t.Error("the client has used the default endpoint")
+	}
+}
+
+func TestErrorsOfANodeReplaceThePoolOncePerInterval(t *testing.T) {
+	node := &endpoint{name: "node:7601"}
+	isReplaced := func(hasResponded bool) bool {
+		failed := node.connections()
+		node.recordFailure(failed, hasResponded)
+		return node.connections() != failed
+	}
+
+	if !isReplaced(true) {
+		t.Error("the first error has kept the pool")
+	}
+	node.failedAt = node.failedAt.Add(time.Hour) // the interval must outlast a slow test
+	if isReplaced(true) || !isReplaced(false) {
+		t.Error("within the interval, exactly a missing response must replace the pool")
+	}
+}
+
+// fillOrdinaryLane has the effect of a burst of calls that hang.
+func fillOrdinaryLane(client *Client) {
+	for range requestsMax[ordinaryLane] {
+		client.inFlight[ordinaryLane] <- struct{}{}
+	}
+}
+
+func TestCallDoesNotWaitForATurnThatIsTooShort(t *testing.T) {
+	client, _ := connect(t, Config{})
+	fillOrdinaryLane(client)
+
+	// This context has a deadline that is too close, but it never ends.
+	err := client.waitForTurn(closeDeadline{background}, ordinaryLane)
+	if !errors.Is(err, context.DeadlineExceeded) {
+		t.Errorf("got %v", err)
+	}
+}
+
+type closeDeadline struct{ context.Context }
+
+func (closeDeadline) Deadline() (time.Time, bool) { return time.Now().Add(shortestAttempt), true }
+
+// leaseUntil returns a lease with a TTL of 3 s, which the client does not renew.
+func leaseUntil(client *Client, validUntil time.Time) *Lease {
+	lease := &Lease{ID: 1, client: client, ttl: 3 * time.Second}
+	lease.held, lease.end = context.WithCancelCause(client.background)
+	lease.validUntil.Store(&validUntil)
+	return lease
+}
+
+func TestCheckForALossDoesNotWaitBehindABurst(t *testing.T) {
+	client, _ := connect(t, Config{}, problem("not_found", "MISSING", ""))
+	fillOrdinaryLane(client)
+
+	lease := leaseUntil(client, time.Now().Add(time.Minute))
+	if err := lease.WaitForLoss(background, Allocation{Name: "web"}); !errors.Is(err, ErrStaleToken) {
+		t.Errorf("got %v", err)
+	}
+}
+
+func TestTakeoverDuringAPauseIsNoLoss(t *testing.T) {
+	taken := `{"allocation": {"name": "web", "token": "8", "lease": "2", ` + facts + `}, "revision": "8"}`
+	client, _ := connect(t, Config{}, taken, problem("not_found", "MISSING", ""))
+
+	// The call continues until the new holder has released the allocation.
+	lease := leaseUntil(client, time.Now().Add(-time.Minute))
+	if err := lease.WaitForLoss(background, Allocation{Name: "web", Token: 7}); !errors.Is(err, ErrStaleToken) {
+		t.Errorf("got %v", err)
+	}
+}
+
+func TestRenewalThatHangsEndsAfterAThirdOfTheTTL(t *testing.T) {
+	client, _ := connect(t, Config{}, hangs, `{"renewals": [{"id": "1", "ttlMs": "3000"}]}`)
+	began := time.Now()
+	lease := leaseUntil(client, began)
+
+	sentAt, err := lease.waitForRenewal(background, began.Add(time.Minute))
+	check(t, err)
+	if sentAt.Sub(began) < lease.ttl/renewalsPerTTL/2 {
+		t.Errorf("the renewal counts from the request that hung, %v after the start", sentAt.Sub(began))
 	}
 }
 

@@ -145,10 +145,7 @@ func (config Config) withEnvironment() Config {
 	if _, err := os.Stat(systemSocket); err == nil && !config.usesTLS() {
 		fallback = unixScheme + systemSocket
 	}
-	config.Endpoints = withoutBlanks(strings.Split(os.Getenv("PORTWARDEN_ENDPOINTS"), ","))
-	if len(config.Endpoints) == 0 {
-		config.Endpoints = []string{fallback}
-	}
+	config.Endpoints = strings.Split(cmp.Or(os.Getenv("PORTWARDEN_ENDPOINTS"), fallback), ",")
 	return config
 }
 

@@ -26,6 +26,8 @@ const (
 	unixScheme     = "unix:"
 	connectTimeout = time.Second
 	idleTimeout    = 30 * time.Second
+	// reconnectInterval is the shortest time between two replacements of connections that still work.
+	reconnectInterval = time.Second
 	// failedAddressesMax is the number of addresses whose failure an endpoint remembers.
 	failedAddressesMax = 16
 )
@@ -36,13 +38,14 @@ type lane int
 const (
 	ordinaryLane lane = iota
 	renewalLane
+	lossCheckLane
 	longPollLane
 	laneCount
 )
 
 // requestsMax is the number of requests that each lane can have in flight. Further ones wait. Without
 // a limit, the TLS handshakes of a burst would take longer than its calls.
-var requestsMax = [laneCount]int{ordinaryLane: 16, renewalLane: 4, longPollLane: 64}
+var requestsMax = [laneCount]int{ordinaryLane: 16, renewalLane: 4, lossCheckLane: 16, longPollLane: 64}
 
 func laneOf(method string) lane {
 	switch method {
@@ -64,6 +67,8 @@ type endpoint struct {
 	mutex sync.Mutex
 	// pool is nil until the next attempt needs one.
 	pool *pool
+	// failedAt is the time at which a failure last replaced the pool.
+	failedAt time.Time
 	// failedAddresses ends with the most recent one.
 	failedAddresses []string
 }
@@ -171,13 +176,17 @@ func (e *endpoint) connections() *pool {
 }
 
 // recordFailure replaces the pool of a failed attempt, unless another attempt has done so.
-func (e *endpoint) recordFailure(failed *pool) {
+//
+// During an election, a node responds to each attempt with an error. Replacing the pool each time
+// would cost a TLS handshake for each attempt.
+func (e *endpoint) recordFailure(failed *pool, hasResponded bool) {
 	e.mutex.Lock()
 	defer e.mutex.Unlock()
-	if e.pool != failed {
+	if e.pool != failed || (hasResponded && time.Since(e.failedAt) < reconnectInterval) {
 		return
 	}
 
+	e.failedAt = time.Now()
 	e.retirePool()
 	if address := failed.address.Load(); address != nil {
 		others := slices.DeleteFunc(e.failedAddresses, func(other string) bool { return other == *address })

@@ -135,6 +135,10 @@ type failure struct {
 	status Error
 }
 
+func (f *failure) isFromNode() bool {
+	return f.status.Code != ""
+}
+
 // classify reads an error response, by the table of docs/guides/grpc.md.
 func classify(httpStatus int, body []byte) *failure {
 	var response struct {

@@ -108,8 +108,12 @@ func (l *Lease) waitForRenewal(ctx context.Context, deadline time.Time) (time.Ti
 	defer cancel()
 
 	for {
+		// A short call leaves time for another node if this one hangs, and its start is still recent.
+		callCtx, cancelCall := context.WithTimeout(ctx, l.ttl/renewalsPerTTL)
 		sentAt := time.Now()
-		response, _, err := call[keepAliveResponse](ctx, l.client, "Leases/KeepAlive", read, keepAliveRequest{[]uint64{l.ID}})
+		response, _, err := call[keepAliveResponse](callCtx, l.client, "Leases/KeepAlive", read, keepAliveRequest{[]uint64{l.ID}})
+		cancelCall()
+
 		if len(response.Renewals) == 1 {
 			if response.Renewals[0].TTLMs == 0 {
 				return time.Time{}, errors.New("the cluster has ended the lease")

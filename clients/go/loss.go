@@ -7,6 +7,13 @@ import (
 	"time"
 )
 
+const (
+	// A holder that notices an expiry this late has been paused.
+	shortestPause = 250 * time.Millisecond
+	// lateCheckTimeout limits the read by which such a holder looks for a takeover.
+	lateCheckTimeout = time.Second
+)
+
 // WaitForLoss blocks for as long as an allocation on this lease keeps its ports and GPUs. Stop the
 // instance when it returns one of these errors:
 //
@@ -28,6 +35,11 @@ func (l *Lease) WaitForLoss(ctx context.Context, held Allocation) error {
 		if !takenOverAt.IsZero() {
 			deadline = takenOverAt.Add(l.ttl)
 		}
+		// Another replica may have taken over during a pause. A holder that is only cut off gets no
+		// extra time, because it must stop its instance before the cluster ends the lease.
+		if readAt.Sub(deadline) > shortestPause {
+			deadline = readAt.Add(lateCheckTimeout)
+		}
 
 		found, err := l.client.findAgain(ctx, held, deadline)
 		switch {
@@ -39,7 +51,7 @@ func (l *Lease) WaitForLoss(ctx context.Context, held Allocation) error {
 			takenOverAt = readAt
 		case takenOverAt.IsZero() && leaseErr != nil:
 			return leaseErr
-		case !takenOverAt.IsZero() && time.Since(takenOverAt) >= l.ttl:
+		case !takenOverAt.IsZero() && readAt.Sub(takenOverAt) >= l.ttl:
 			return fmt.Errorf("%w: %s was taken over, and may have ended since: %v", ErrLeaseLost, held.Name, err)
 		}
 
@@ -61,7 +73,7 @@ func (c *Client) findAgain(ctx context.Context, held Allocation, deadline time.T
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 
-	response, _, err := call[allocationResponse](ctx, c, "Allocator/Get", read, getRequest{held.Name})
+	response, _, err := callInLane[allocationResponse](ctx, c, lossCheckLane, "Allocator/Get", read, getRequest{held.Name})
 	if err != nil && !errors.Is(err, ErrNotFound) {
 		return Allocation{}, err
 	}

@@ -18,7 +18,7 @@ import (
 const responseMaxBytes = 64 << 20
 
 // post makes one attempt, and returns the body of a successful response.
-func (c *Client) post(ctx context.Context, node *pool, method string, body []byte) ([]byte, *failure) {
+func (c *Client) post(ctx context.Context, node *pool, lane lane, method string, body []byte) ([]byte, *failure) {
 	defer node.closeIfRetired()
 
 	var hasConnected atomic.Bool
@@ -28,7 +28,7 @@ func (c *Client) post(ctx context.Context, node *pool, method string, body []byt
 		return nil, &failure{outcome: notDone, cause: err}
 	}
 
-	response, err := node.transports[laneOf(method)].RoundTrip(request)
+	response, err := node.transports[lane].RoundTrip(request)
 	if err != nil && !hasConnected.Load() {
 		return nil, &failure{outcome: notDone, cause: err}
 	}

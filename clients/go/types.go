@@ -52,9 +52,6 @@ func (c Claim) withDefaults() Claim {
 
 	if c.GPUs != nil {
 		gpus := *c.GPUs
-		if gpus.Count == 0 && len(gpus.Indexes) == 0 {
-			gpus.Count = 1
-		}
 		gpus.Exclusive = gpus.Exclusive || gpus.MemoryBytes == 0
 		c.GPUs = &gpus
 	}
@@ -107,8 +104,7 @@ type PortRequest struct {
 	Contiguous uint32 `json:"contiguous,omitempty"`
 }
 
-// GPURequest requests GPUs. Set at most one of Count and Indexes. The default is one GPU, so a
-// claim without GPUs needs nil.
+// GPURequest requests GPUs. Set either Count or Indexes. A claim without GPUs needs nil.
 type GPURequest struct {
 	Count   uint32   `json:"count,omitempty"`
 	Indexes []uint32 `json:"indexes,omitempty"`
@@ -444,6 +440,13 @@ type keepAliveRequest struct {
 
 type keepAliveResponse struct {
 	Renewals []leaseTerm `json:"renewals"`
+}
+
+func (r keepAliveResponse) check() error {
+	if r.Renewals == nil {
+		return errors.New("it has no list of renewals, so it does not come from a node")
+	}
+	return nil
 }
 
 type revokeRequest struct {

@@ -40,7 +40,9 @@ func main() {
 		})
 		if err != nil {
 			log.Print(err)
-		} else if !service.Progress.Complete {
+			continue
+		}
+		if !service.Progress.Complete {
 			log.Print(service.Progress.Summary)
 		}
 		for _, grant := range service.ToStart {

@@ -31,7 +31,7 @@ var claims = map[string]portwarden.Claim{
 	"port-range":  {Name: "web", Ports: []portwarden.PortRequest{{Range: "web"}}},
 	"gpu-count":   {Name: "web", GPUs: &portwarden.GPURequest{Count: 1}},
 	"gpu-indexes": {Name: "web", GPUs: &portwarden.GPURequest{Indexes: []uint32{0}}},
-	"gpu-memory":  {Name: "web", GPUs: &portwarden.GPURequest{MemoryBytes: 1 << 30}},
+	"gpu-memory":  {Name: "web", GPUs: &portwarden.GPURequest{Count: 1, MemoryBytes: 1 << 30}},
 }
 
 // outcomes has the word for each kind of error. The first match applies.
