@@ -226,7 +226,8 @@ class Fake:
     def queue_await(self, request: Json) -> Answer:
         """The fake has no queue, so each request is granted or has ended."""
         found = [self.held.get(claim["name"]) for claim in request["claims"]]
-        return 200, {"state": "GRANTED", "allocations": found} if all(found) else {"state": "ENDED"}
+        result = {"state": "GRANTED", "allocations": found} if all(found) else {"state": "ENDED"}
+        return 200, {**result, "revision": str(self.revision)}
 
     def queue_cancel(self, request: Json) -> Answer:
         self.ended.update(claim["uid"] for claim in request["claims"])
@@ -237,7 +238,8 @@ class Fake:
         return 200, {"revision": str(self.revision)}
 
     def workers_get(self, request: Json) -> Answer:
-        return 200, {"worker": {"name": request["name"], "booted": str(int(self.has_agent))}}
+        worker = {"name": request["name"], "booted": str(int(self.has_agent))}
+        return 200, {"worker": worker, "revision": str(self.revision)}
 
     def workers_list(self, _: Json) -> Answer:
         use = {"name": "service", "first": 40000, "last": 40063, "free": 64 - len(self.held)}
@@ -260,7 +262,8 @@ class Fake:
 
     def leases_revoke(self, request: Json) -> Answer:
         self.held = {name: one for name, one in self.held.items() if one["lease"] != request["id"]}
-        return 200, {"revoked": self.leases.pop(int(request["id"]), None) is not None}
+        revoked = self.leases.pop(int(request["id"]), None) is not None
+        return 200, {"revoked": revoked, "revision": str(self.revision)}
 
     def cluster_listmembers(self, _: Json) -> Answer:
         return 200, {"members": [{"endpoint": self.endpoint}], "clusterId": self.cluster_id}

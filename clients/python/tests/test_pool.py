@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 from fake import Fake
 
+from portwarden_client import Client, Unavailable
 from portwarden_client._transport import pool, runtime
 from portwarden_client._transport.http import Broken, NotSent, Reply, Server
-from portwarden_client._transport.runtime import AsyncTransport, BlockingTransport, run
+from portwarden_client._transport.runtime import AsyncTransport, BlockingTransport, Lane, run
 
 
 class Poster:
@@ -30,9 +31,14 @@ class Poster:
         work = self._transport.post(self.server, path, {}, lambda: b"{}", limit)
         return await (asyncio.to_thread(run, work) if self._is_blocking else work)
 
-    async def wait_for_turn(self, limit: float) -> Callable[[], None] | None:
-        work = self._transport.wait_for_turn(limit)
+    async def wait_for_turn(
+        self, limit: float, lane: Lane = Lane.ORDINARY
+    ) -> Callable[[], None] | None:
+        work = self._transport.wait_for_turn(lane, limit)
         return await (asyncio.to_thread(run, work) if self._is_blocking else work)
+
+    def retire(self, has_responded: bool) -> None:
+        self._transport.retire(self.server.authority, has_responded)
 
     def run(self, test: Callable[[], Awaitable[None]]) -> None:
         async def main() -> None:
@@ -72,10 +78,43 @@ def test_turn_is_passed_on(node: Fake, is_blocking: bool, monkeypatch: pytest.Mo
         end_first = await poster.wait_for_turn(60)
         second = asyncio.create_task(poster.wait_for_turn(60))
         assert await poster.wait_for_turn(0.01) is None
+        assert await poster.wait_for_turn(0, Lane.LOSS_CHECK)
 
         assert end_first and not second.done()
         end_first()
         assert await second
+
+    poster.run(test)
+
+
+def test_call_does_not_wait_for_a_turn_that_is_too_short(
+    node: Fake, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limits: list[float] = []
+    monkeypatch.setattr(runtime._Turns, "wait", lambda _, limit: limits.append(limit))
+    with Client(node.url, timeout=60) as pw, pytest.raises(Unavailable):
+        pw.get("web")
+    assert limits[0] <= 60 - 0.25
+    assert not node.requests
+
+
+@pytest.mark.parametrize(("has_responded", "connections"), [(True, 2), (False, 4)])
+def test_errors_of_a_node_replace_connections_once_per_interval(
+    node: Fake,
+    accepted: list[Any],
+    monkeypatch: pytest.MonkeyPatch,
+    has_responded: bool,
+    connections: int,
+) -> None:
+    monkeypatch.setattr(pool, "RECONNECT_INTERVAL", 600)
+    monkeypatch.setattr(pool, "IDLE_TIMEOUT", 600)
+    poster = Poster(node, is_blocking=False)
+
+    async def test() -> None:
+        for _ in range(4):
+            await poster.post()
+            poster.retire(has_responded)
+        assert len(accepted) == connections
 
     poster.run(test)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 from dataclasses import replace
 
 import pytest
@@ -47,7 +48,10 @@ def test_request_keeps_its_uid_while_the_cluster_is_unavailable(
 
 @pytest.mark.parametrize(
     ("method", "loss"),
-    [("Leases/KeepAlive", {"renewals": [{"ttlMs": "0"}]}), ("Queue/Await", {"state": "UNKNOWN"})],
+    [
+        ("Leases/KeepAlive", {"renewals": [{"ttlMs": "0"}]}),
+        ("Queue/Await", {"state": "UNKNOWN", "revision": "1"}),
+    ],
 )
 def test_request_is_submitted_again_only_if_it_was_lost(
     node: Fake, pw: Client, method: str, loss: Json
@@ -63,6 +67,22 @@ def test_request_is_submitted_again_only_if_it_was_lost(
     with pytest.raises(RequestEnded):
         pw.allocate(JOB, wait=math.inf)
     assert not node.leases
+
+
+@pytest.mark.parametrize(
+    "method", ["Queue/Await", "Leases/KeepAlive", "Workers/Get", "Leases/Revoke"]
+)
+def test_json_of_a_gateway_is_no_response(
+    node: Fake, method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper.Lease, "_ends_soon", lambda _: True)  # the call renews the lease
+    node.answers[method].append((200, {"code": 504}))
+    node.answers["Allocator/Allocate"].append(QUEUED)
+    # The fake has no queue, so `Await` needs an existing allocation.
+    node.held["job"] = {"name": "job", "uid": "u", "token": "1", "lease": "2", "state": "STARTING"}
+    with Client(node.url, timeout=60) as pw, pw.hold(JOB, wait=math.inf) as held:
+        held.confirm(pid=os.getpid())
+    assert [name for name, _ in node.requests].count(method) >= 2
 
 
 def test_refused_request_does_not_cancel_the_holder_of_its_uid(node: Fake, pw: Client) -> None:

@@ -22,7 +22,7 @@ from ._transport.http import CONNECT_TIMEOUT, READ_MAX_BYTES, Server
 
 POLL_INTERVAL = 0.05
 """Maximum time until an idle thread reacts to `heal`, or to the end of the link."""
-METHODS = sorted(item.path for item in vars(_calls).values() if isinstance(item, _calls.Method))
+METHODS = sorted({item.path for item in vars(_calls).values() if isinstance(item, _calls.Method)})
 MEMBER_ENDPOINT = re.compile(rb'"endpoint":\s*"[^"]*"')
 
 

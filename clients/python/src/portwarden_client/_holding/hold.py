@@ -268,7 +268,7 @@ class AsyncHeld(Generic[E]):
             # A node that hangs must leave time for another one within the TTL.
             caller = self._core._caller
             deadline = min(caller.deadline(), time.monotonic() + self._lease._ttl / 2)
-            found = (await caller.call(calls.GET, {"name": held.name}, deadline)).allocation
+            found = (await caller.call(calls.LOSS_CHECK, {"name": held.name}, deadline)).allocation
         except errors.PortwardenError as error:
             if not isinstance(error, errors.NotFound):
                 return log.debug("cannot check %s: %s", held.name, error)

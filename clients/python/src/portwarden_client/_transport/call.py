@@ -39,7 +39,7 @@ from .batch import Batcher, Message, RequestId, SendAlone
 from .credentials import Credentials
 from .http import Broken, NotSent, Reply, Server
 from .pool import Body
-from .runtime import AsyncTransport, Transport, Work
+from .runtime import AsyncTransport, Lane, Transport, Work
 from .status import NotDone, NotFromNode, OtherCluster, Replaced, Uncertain, read_reply
 
 T = TypeVar("T")
@@ -51,6 +51,9 @@ PATH_PREFIX = "/portwarden.v1."
 ATTEMPT_TIMEOUT = 3.0
 ATTEMPT_TIME_MIN = 0.05
 """Minimum time for another attempt. A shorter one could only make the outcome unknown."""
+TURN_TIME_MIN = 0.25
+"""A call stops waiting for its turn this long before its deadline, and its attempt gets this time.
+With less, a healthy node would appear to hang."""
 NEXT_AFTER = 0.2
 """The client asks the next endpoint if one has not answered after this time."""
 OTHERS_TIMEOUT = 0.5
@@ -78,6 +81,9 @@ class Method(Generic[T]):
     path: str
     effect: Effect
     response: type[T]
+    required_field: str = "revision"
+    """A field of the response that a node always sends, and a gateway does not."""
+    lane: Lane = Lane.ORDINARY
 
 
 @dataclass(frozen=True)
@@ -203,15 +209,16 @@ UPDATE = Method("Allocator/Update", Effect.REPEATABLE, AllocationResponse)
 # The first attempt may have ended the allocation, so that the repeat finds none.
 REPORT_CONFLICT = Method("Allocator/ReportConflict", Effect.REPEATABLE, AllocationResponse)
 GET = Method("Allocator/Get", Effect.READ, AllocationResponse)
+LOSS_CHECK = Method("Allocator/Get", Effect.READ, AllocationResponse, lane=Lane.LOSS_CHECK)
 LIST = Method("Allocator/List", Effect.READ, AllocationsResponse)
 EXPLAIN = Method("Allocator/Explain", Effect.READ, Explanation)
-CALLER = Method("Cluster/ListMembers", Effect.READ, CallerResponse)
+CALLER = Method("Cluster/ListMembers", Effect.READ, CallerResponse, "members")
 STATUS = Method("Cluster/Status", Effect.READ, StatusResponse)
 WORKER_GET = Method("Workers/Get", Effect.READ, WorkerResponse)
 WORKER_LIST = Method("Workers/List", Effect.READ, WorkersResponse)
 WORKER_LIST_USAGE = Method("Workers/ListUsage", Effect.READ, UsageResponse)
 LEASE_GRANT = Method("Leases/Grant", Effect.EXPIRING, GrantResponse)
-LEASE_KEEP_ALIVE = Method("Leases/KeepAlive", Effect.READ, KeepAliveResponse)
+LEASE_KEEP_ALIVE = Method("Leases/KeepAlive", Effect.READ, KeepAliveResponse, "renewals")
 LEASE_REVOKE = Method("Leases/Revoke", Effect.FENCED, RevokeResponse)
 AWAIT = Method("Queue/Await", Effect.READ, AwaitResponse)
 CANCEL = Method("Queue/Cancel", Effect.FENCED, QueueResponse)
@@ -221,11 +228,11 @@ TEAM_SET = Method("Queue/SetTeam", Effect.REPEATABLE, QueueResponse)
 QUOTA_LIST = Method("Queue/ListQuotas", Effect.READ, QueueResponse)
 HISTORY_LIST = Method("History/List", Effect.READ, HistoryResponse)
 HISTORY_SUM = Method("History/Sum", Effect.READ, HistoryResponse)
-MEMBERS = Method("Cluster/ListMembers", Effect.READ, MembersResponse)
+MEMBERS = Method("Cluster/ListMembers", Effect.READ, MembersResponse, "members")
 
 
 class _NoTurn(Exception):
-    """The deadline has passed while the call waited for its turn."""
+    """The call has waited for its turn until no time was left for an attempt."""
 
 
 class Caller(Generic[E]):
@@ -290,13 +297,14 @@ class Caller(Generic[E]):
 
             requested_pause = None
             try:
-                async with self._turn(deadline, needs_turn):
+                async with self._turn(method.lane, deadline, needs_turn):
                     if not failures:
                         rotation = Rotation(self.endpoints)  # another call may have moved on
                     await self.find(rotation, deadline, failures)
                     # The attempts of a round share the time, because an endpoint may be cut off.
                     left = deadline - time.monotonic()
-                    limit = min(left / rotation.shares, ATTEMPT_TIMEOUT) + delay
+                    share = max(left / rotation.shares, TURN_TIME_MIN)
+                    limit = min(share, left, ATTEMPT_TIMEOUT) + delay
                     response = await self.attempt(
                         rotation.endpoint, method, request, limit, request_id, is_shared
                     )
@@ -342,14 +350,14 @@ class Caller(Generic[E]):
         return self._batcher is not None and self._batcher.accepts(method.path, request)
 
     @contextlib.asynccontextmanager
-    async def _turn(self, deadline: float, is_needed: bool) -> AsyncIterator[None]:
+    async def _turn(self, lane: Lane, deadline: float, is_needed: bool) -> AsyncIterator[None]:
         """Limits the connections of the client. The wait does not count against any node."""
         if not is_needed:
             yield
             return
 
-        limit = deadline - time.monotonic() - ATTEMPT_TIME_MIN
-        end_turn = await self.transport.wait_for_turn(limit)
+        limit = deadline - time.monotonic() - TURN_TIME_MIN
+        end_turn = await self.transport.wait_for_turn(lane, limit)
         if end_turn is None:
             raise _NoTurn
         try:
@@ -383,7 +391,8 @@ class Caller(Generic[E]):
         except (NotDone, Uncertain) as error:
             # A node that requests a pause is only busy, and new connections would add to its load.
             if not (isinstance(error, SendAlone) or getattr(error, "pause", None)):
-                self.transport.retire(self.server(endpoint).authority)
+                has_responded = self.endpoints.has_answered(endpoint)
+                self.transport.retire(self.server(endpoint).authority, has_responded)
             raise
 
     async def _send(
@@ -563,8 +572,9 @@ class Caller(Generic[E]):
 
 def _decode_response(method: Method[T], message: Message) -> T:
     # A gateway can send JSON with the status 200, which must not pass for an empty response.
-    if hasattr(method.response, "revision") and "revision" not in message:
-        raise NotFromNode("the response has no revision, so it does not come from a node")
+    if method.required_field not in message:
+        why = f"the response has no field {method.required_field}, so it does not come from a node"
+        raise NotFromNode(why)
     try:
         return decode(method.response, message)
     except (TypeError, ValueError, AttributeError) as error:

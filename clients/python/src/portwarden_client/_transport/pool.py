@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -10,6 +11,8 @@ from .http import Connection, Reply, Server
 
 IDLE_TIMEOUT = 5.0
 """The next request closes the connections that have been idle for this time."""
+RECONNECT_INTERVAL = 1.0
+"""Minimum time between two replacements of connections that still work."""
 
 Body = Callable[[], bytes]
 """Returns the body of a request. It is called once there is a connection, just before sending."""
@@ -50,12 +53,16 @@ class Pool:
             self._idle.append((time.monotonic(), connection))
         return reply
 
-    def retire(self, authority: str) -> None:
+    def retire(self, authority: str, has_responded: bool) -> None:
         """Stops reusing the current connections to a server. Their requests in flight continue.
 
-        Behind a load balancer, only a new connection can reach another node.
+        Behind a load balancer, only a new connection can reach another node. During an election,
+        a node responds to each attempt with an error, which must not cost a TLS handshake each.
         """
-        self._failed_at[authority] = time.monotonic()
+        now = time.monotonic()
+        is_recent = now - self._failed_at.get(authority, -math.inf) < RECONNECT_INTERVAL
+        if not (has_responded and is_recent):
+            self._failed_at[authority] = now
 
     def close(self) -> None:
         self._is_closed = True

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import functools
 import math
 import queue
@@ -27,10 +28,17 @@ Work = Callable[[], Coroutine[Any, Any, Optional[T]]]
 Background = Callable[[], Coroutine[Any, Any, None]]
 
 TURNS_MAX = 16
-"""Maximum number of calls that have a request of their own in flight. Further ones wait for their
-turn. Without a limit, the TLS handshakes of a burst would take longer than its calls."""
+"""Maximum number of calls in a lane that have a request of their own in flight. Further ones wait
+for their turn. Without a limit, the TLS handshakes of a burst would take longer than its calls."""
 WAIT_MAX = 1.0
 """Maximum time until the clock is read again, because it may jump after a suspension."""
+
+
+class Lane(enum.Enum):
+    """A class of calls. Each has its own turns, so that it never waits for another one."""
+
+    ORDINARY = enum.auto()
+    LOSS_CHECK = enum.auto()
 
 
 class Transport(Protocol[E_co]):
@@ -41,10 +49,10 @@ class Transport(Protocol[E_co]):
     ) -> Reply:
         """Sends a request on a connection of the pool. Raises `NotSent` or `Broken`."""
 
-    def retire(self, authority: str) -> None:
+    def retire(self, authority: str, has_responded: bool) -> None:
         """Lets later requests to a server open new connections."""
 
-    async def wait_for_turn(self, limit: float) -> Callable[[], None] | None:
+    async def wait_for_turn(self, lane: Lane, limit: float) -> Callable[[], None] | None:
         """Waits in order of arrival. Returns the function that ends the turn, or `None` at the
         time limit."""
 
@@ -134,18 +142,18 @@ class BlockingTransport:
     def reset(self) -> None:
         self._woken = threading.Event()
         self._pool = Pool(BlockingConnection)
-        self._turns = _Turns()
+        self._turns = {lane: _Turns() for lane in Lane}
 
     async def post(
         self, server: Server, path: str, headers: dict[str, str], body: Body, limit: float
     ) -> Reply:
         return await self._pool.post(server, path, headers, body, limit)
 
-    def retire(self, authority: str) -> None:
-        self._pool.retire(authority)
+    def retire(self, authority: str, has_responded: bool) -> None:
+        self._pool.retire(authority, has_responded)
 
-    async def wait_for_turn(self, limit: float) -> Callable[[], None] | None:
-        return self._turns.wait(limit)
+    async def wait_for_turn(self, lane: Lane, limit: float) -> Callable[[], None] | None:
+        return self._turns[lane].wait(limit)
 
     def connection(self, server: Server) -> Connection:
         return BlockingConnection(server)
@@ -205,7 +213,7 @@ class BlockingTransport:
 
 class AsyncTransport:
     _woken: asyncio.Event
-    _turns: asyncio.Semaphore
+    _turns: dict[Lane, asyncio.Semaphore]
 
     def __init__(self) -> None:
         self.reset()
@@ -221,12 +229,12 @@ class AsyncTransport:
         self._use_running_loop()
         return await self._pool.post(server, path, headers, body, limit)
 
-    def retire(self, authority: str) -> None:
-        self._pool.retire(authority)
+    def retire(self, authority: str, has_responded: bool) -> None:
+        self._pool.retire(authority, has_responded)
 
-    async def wait_for_turn(self, limit: float) -> Callable[[], None] | None:
+    async def wait_for_turn(self, lane: Lane, limit: float) -> Callable[[], None] | None:
         self._use_running_loop()
-        turns = self._turns
+        turns = self._turns[lane]
         try:
             async with timeout(limit if turns.locked() else None):
                 await turns.acquire()
@@ -240,7 +248,7 @@ class AsyncTransport:
         if loop is not self._loop:
             self.reset()
             self._loop, self._woken = loop, asyncio.Event()
-            self._turns = asyncio.Semaphore(TURNS_MAX)
+            self._turns = {lane: asyncio.Semaphore(TURNS_MAX) for lane in Lane}
 
     def connection(self, server: Server) -> Connection:
         return AsyncConnection(server)
