@@ -298,7 +298,7 @@ impl Client {
         };
 
         let mut connections = Vec::new();
-        for endpoint in endpoints {
+        for endpoint in endpoints.clone() {
             let (scheme, name) = split_scheme(endpoint);
             if scheme == "https" && options.tls.is_none() {
                 let why = "needs the certificate of the cluster's CA, because of https".into();
@@ -307,8 +307,11 @@ impl Client {
             connections.push((name.to_string(), connect(endpoint, None)?));
         }
 
+        // The file is named after the endpoints as they were written, also with their schemes.
         let finds_members = options.refresh_members_every < Duration::MAX;
-        Self::new(connections, options, finds_members.then(|| Box::new(connect) as Connect))
+        let dir = options.members_dir.clone().filter(|_| finds_members && options.saves_members);
+        let saved = dir.map(|dir| SavedMembers::new(dir, endpoints));
+        Self::new(connections, options, finds_members.then(|| Box::new(connect) as Connect), saved)
     }
 
     /// Like [`Client::connect`], but over existing channels, and without looking for other members.
@@ -319,13 +322,14 @@ impl Client {
     /// [`ClientError::Endpoint`] if the list is empty, or for an access token over TCP without TLS.
     pub fn from_channels(endpoints: Vec<(String, Channel)>, options: Options) -> Result<Self> {
         let fixed = endpoints.into_iter().map(|(name, channel)| (name, Connection::Fixed(channel)));
-        Self::new(fixed.collect(), options, None)
+        Self::new(fixed.collect(), options, None, None)
     }
 
     fn new(
         endpoints: Vec<(String, Connection)>,
         options: Options,
         connect: Option<Connect>,
+        saved: Option<SavedMembers>,
     ) -> Result<Self> {
         let Some((first, _)) = endpoints.first() else {
             let why = "is missing: give at least one endpoint".into();
@@ -336,14 +340,7 @@ impl Client {
             return Err(ClientError::Endpoint { endpoint: first.clone(), why });
         }
 
-        let names = endpoints.iter().map(|(name, _)| name.as_str());
         let replaced = ReplacedClusters::load(options.members_dir.as_deref());
-        let saved = match options.members_dir {
-            Some(dir) if options.saves_members && connect.is_some() => {
-                Some(SavedMembers::new(dir, names))
-            }
-            _ => None,
-        };
         let affinity = Arc::new(Affinity::new(replaced, saved.as_ref()));
 
         let rng = options.seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64);

@@ -38,6 +38,8 @@ use crate::members::rotation::EndpointRotation;
 /// Minimum time for another attempt, or a twentieth of the timeout if that is less. An attempt that
 /// times out before the response can arrive would turn "not done" into "outcome unknown".
 const SHORTEST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(50);
+/// A call that waits for its turn gives up this long before its deadline, for the same reason.
+const TIME_AFTER_TURN: Duration = Duration::from_millis(250);
 /// Maximum size of a response. Nodes send smaller ones.
 const RESPONSE_MAX_BYTES: usize = 32 << 20;
 
@@ -223,7 +225,7 @@ impl Client {
         }
 
         let left = deadline.saturating_duration_since(Instant::now());
-        let limit = left.saturating_sub(SHORTEST_ATTEMPT_TIMEOUT);
+        let limit = left.saturating_sub(TIME_AFTER_TURN);
         // The client never closes the semaphore.
         timeout(limit, self.shared.turns.acquire()).await.map(Result::ok)
     }
