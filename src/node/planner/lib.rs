@@ -49,6 +49,8 @@
 //!
 //! `tests/scripts` runs the example and the other cases.
 
+#![expect(clippy::result_large_err, reason = "the table defines its refusals")]
+
 mod assessment;
 mod draft;
 mod memory;

@@ -19,7 +19,7 @@ use crate::service::{Service, Version};
 const CLOCK_STEP_MAX: Duration = Duration::from_secs(5);
 /// The time for which a count or a version stays wanted after a call. It outlasts a call that times
 /// out, and the restart of a replica.
-pub(crate) const WISH_TTL: Duration = Duration::from_secs(20);
+const WISH_TTL: Duration = Duration::from_secs(20);
 /// Most different wishes. A further one evicts the oldest.
 const WISHES_MAX: usize = 32;
 /// The time for which a failed start makes claims avoid its worker, and slows its slot down.
@@ -120,8 +120,16 @@ impl Memory {
         self.slots.retain(|_, starts| now < starts.last + FAILURE_TTL);
     }
 
-    pub(crate) fn wishes(&self) -> impl DoubleEndedIterator<Item = &Wish> {
+    fn wishes(&self) -> impl Iterator<Item = &Wish> {
         self.wishes.iter().map(|(wish, _)| wish)
+    }
+
+    /// The latest wish for another count or version, and the time for which it still counts.
+    pub(crate) fn other_wish(&self, service: &Service) -> Option<(&Wish, Duration)> {
+        let differs =
+            |wish: &Wish| wish.count != service.count || wish.version.as_ref() != service.version();
+        let (wish, at) = self.wishes.iter().rfind(|(wish, _)| differs(wish))?;
+        Some((wish, (*at + WISH_TTL).saturating_sub(self.clock)))
     }
 
     /// The time until every replica that still runs has certainly called.

@@ -43,7 +43,7 @@ impl Obstacle {
         Obstacle { name: Some(name), worker: Some(worker), ..Obstacle::new(kind, message) }
     }
 
-    pub(crate) fn disagreement(other: &Wish, service: &Service) -> Obstacle {
+    pub(crate) fn disagreement(other: &Wish, left: Duration, service: &Service) -> Obstacle {
         let wanted = match (&other.version, service.version()) {
             (None, _) => "no servers".to_string(),
             (Some(theirs), Some(ours)) if theirs.name == ours.name && theirs != ours => {
@@ -51,7 +51,8 @@ impl Obstacle {
             }
             (Some(theirs), _) => format!("{} of version {}", other.count, theirs.name),
         };
-        Obstacle::new(ObstacleKind::Disagreement, format!("a recent call has requested {wanted}"))
+        let message = format!("an earlier call for {wanted} counts for another {}", seconds(left));
+        Obstacle::new(ObstacleKind::Disagreement, message)
     }
 
     pub(crate) fn start_failed(failed: &FailedStart, next_try_in: Option<Duration>) -> Obstacle {

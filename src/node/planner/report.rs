@@ -7,7 +7,7 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_table::{Allocation, InstanceName, Millis, State};
 
-use crate::memory::{Failure, Memory, Wish};
+use crate::memory::{Failure, Memory};
 use crate::obstacle::Obstacle;
 use crate::servers::{Condition, Roster, Server};
 use crate::service::{Call, Service};
@@ -28,6 +28,8 @@ pub struct Report {
     pub up_to_date: usize,
     pub is_complete: bool,
     pub obstacles: Vec<Obstacle>,
+    /// The caller stops all servers, and so has no version.
+    stops_all: bool,
 }
 
 impl Report {
@@ -38,7 +40,7 @@ impl Report {
         } else {
             format!("{ready} of {count} ready")
         };
-        if up_to_date < ready && *count > 0 {
+        if up_to_date < ready && !self.stops_all {
             counts += &format!(", {up_to_date} up to date");
         }
         let obstacles = self.obstacles.iter().map(|obstacle| obstacle.message.as_str());
@@ -69,7 +71,8 @@ pub fn report(
         && roster.servers.iter().filter(|server| is_active(server)).count() == service.count
         && roster.requests.is_empty();
 
-    obstacles.extend(disagreement(service, memory));
+    let other_wish = memory.other_wish(service);
+    obstacles.extend(other_wish.map(|(wish, left)| Obstacle::disagreement(wish, left, service)));
     obstacles.extend(roster.foreign.as_deref().map(Obstacle::foreign));
     if !is_complete {
         obstacles.extend(failed_start(service, &roster, memory));
@@ -89,6 +92,7 @@ pub fn report(
         up_to_date: ready().filter(is_up_to_date).count(),
         is_complete,
         obstacles,
+        stops_all: service.template.is_none(),
         servers: roster.servers.into_iter().map(|server| server.held).collect(),
     }
 }
@@ -130,12 +134,6 @@ fn offer_grants(
 
 fn uncollected(roster: &Roster) -> impl Iterator<Item = &Arc<Allocation>> {
     roster.counted().map(|server| &server.held).filter(|held| held.is_uncollected())
-}
-
-fn disagreement(service: &Service, memory: &Memory) -> Option<Obstacle> {
-    let differs =
-        |wish: &&Wish| wish.count != service.count || wish.version.as_ref() != service.version();
-    memory.wishes().rev().find(differs).map(|other| Obstacle::disagreement(other, service))
 }
 
 fn failed_start(service: &Service, roster: &Roster, memory: &Memory) -> Option<Obstacle> {
