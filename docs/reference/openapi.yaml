@@ -200,7 +200,8 @@ paths:
         - A missing server is requested, and waits in the queue if necessary.
         - A server is replaced if it is outdated, on a draining worker, or unhealthy for long. Its replacement starts first if
           there is room. Otherwise the server stops only if the replacement would get its place.
-        - If replicas disagree, the highest count applies, and none of their versions is outdated.
+        - If replicas disagree, the highest count applies, and none of their versions is outdated. A call counts for
+          about 20 s, so each replica must call more often than that.
 
         The order of the steps and their delays can change between versions. Idempotent: after any error, call again.
         UNIMPLEMENTED while this node or the leader is older than 0.9.0.
@@ -4608,7 +4609,7 @@ components:
         - `START_FAILED`: A server of the caller's version has ended or become unhealthy before `min_ready_ms`, or no `run` has collected it.
         - `QUEUED`: A claim waits in the queue.
         - `REFUSED`: The claim can neither be granted nor wait, for example because no GPU is large enough.
-        - `NO_ROOM`: A server should be replaced, but keeps running, because its replacement would get no place.
+        - `NO_ROOM`: A server should be replaced, but keeps running, because its replacement would get no place, or too few others work.
         - `NOT_SERVING`: A server is UNHEALTHY, UNKNOWN or UNREACHABLE.
         - `SETTLING`: The next step waits until the servers or the calls have been stable for long enough.
         - `FOREIGN_SERVER`: An allocation has the name and the labels of a server, but belongs to another identity. It does not count. After a restore, this can be a server whose `run` has other credentials than its scheduler.
@@ -5284,7 +5285,7 @@ components:
             unhealthy for this long is replaced too. 0: 60 s.
         stopAll:
           type: boolean
-          description: Stops all servers. The request then needs only `service`. Repeat it until the progress is `complete`.
+          description: Stops all servers. The request then needs only `service`, and must have no `count`. Repeat it until the progress is `complete`.
     ReconcileResponse:
       type: object
       required:
