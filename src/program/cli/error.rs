@@ -272,7 +272,8 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
         ),
         (ClientError::Unavailable { .. }, _) if error.is_other_cluster() => unchanged(
             "if that node has lost its data and bootstrapped a second cluster, stop it, and let it \
-             join the first one with --join and an empty data directory; `serve` also needs a new --id",
+             join the first one with --join and an empty data directory; `serve` also needs a \
+             new --id",
         ),
         (ClientError::Unavailable { .. }, _) if error.is_tls_mismatch() => unchanged(
             "the flags for TLS can also come from PORTWARDEN_CA, PORTWARDEN_CERT and \
