@@ -212,13 +212,12 @@ impl World {
         let lease = plan.steps.needs_lease().then(|| self.grant_lease(&origin));
         self.renewals.extend(plan.leases.iter().chain(&lease).map(|lease| (*lease, self.now)));
         self.proposed += plan.steps.len();
-        for stop in &plan.steps.stops {
-            self.note(describe_stop(stop));
-            self.apply_as(&origin, stop).unwrap();
-        }
-        for allocate in plan.steps.allocations(lease) {
-            // The queue may have taken the place since the plan.
-            if let Err(refusal) = self.apply_as(&origin, &allocate) {
+        for step in plan.steps.stops.iter().chain(&plan.steps.allocations(lease)) {
+            if let Some(stop) = describe_stop(step) {
+                self.note(stop);
+            }
+            // After an earlier step, the queue may have granted a request or taken a place.
+            if let Err(refusal) = self.apply_as(&origin, step) {
                 self.note(format!("refused: {refusal}"));
             }
         }
@@ -394,10 +393,12 @@ fn describe(claim: &Claim) -> String {
     format!("{} {}", claim.name, version_of(claim)).trim_end().into()
 }
 
-fn describe_stop(stop: &Command) -> String {
-    match stop {
-        Command::Stop { name, reason, .. } => format!("stop {name}: {reason}"),
-        Command::StopForGood { name, reason, .. } => format!("stop {name} for good: {reason}"),
-        other => panic!("{other:?} is no stop"),
+fn describe_stop(step: &Command) -> Option<String> {
+    match step {
+        Command::Stop { name, reason, .. } => Some(format!("stop {name}: {reason}")),
+        Command::StopForGood { name, reason, .. } => {
+            Some(format!("stop {name} for good: {reason}"))
+        }
+        _ => None,
     }
 }
