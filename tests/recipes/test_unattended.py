@@ -88,7 +88,7 @@ def test_unit_is_valid_and_keeps_its_gpu_through_a_crash(machine: Machine, secti
     unit = configparser.ConfigParser(interpolation=None)
     unit.read_string(text)
     machine.stand_in("vllm", 'echo $$ >pid; exec python3 -m http.server "$4"')
-    machine.run(f"touch health; mkdir venv; ln -s {PROGRAMS} venv/bin", "alice")
+    machine.run(f"touch health_generate; mkdir venv; ln -s {PROGRAMS} venv/bin", "alice")
     command = unit["Service"]["ExecStart"].replace("/home/serving", "%h").replace("%h", str(HOME))
     machine.up(gpus=1)
     machine.run("portwarden quota set --default --max-time 1h --max-idle 1h")
