@@ -137,9 +137,9 @@ impl Command {
             Command::Release { name, .. }
             | Command::ReleaseForGood { name, .. }
             | Command::Stop { name, .. }
-            | Command::StopForGood { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
-            Command::Unlist { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
-            Command::SetHealth { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
+            | Command::StopForGood { name, .. }
+            | Command::Unlist { name, .. }
+            | Command::SetHealth { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
             Command::SetLoopbackPorts { name, ports, .. } => {
                 (Urgent, Steady, ports.len() / NUMBERS_PER_ITEM, None, Instance(name, None))
             }

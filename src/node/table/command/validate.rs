@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Command;
-use super::arguments::{Actor, ReclaimReason, ReleaseFacts, Releaser, SuspectGpu};
+use super::arguments::{Actor, ReclaimReason, Releaser, SuspectGpu};
 use crate::limits::{
     ADDRESS_MAX_BYTES, ALSO_IN_USE_MAX, CLAIMS_MAX, GPU_INDEX_MAX, GPU_TEXT_MAX_BYTES,
     GPUS_PER_WORKER_MAX, IDLE_ALLOCATIONS_MAX, NAME_MAX_BYTES, PORTS_PER_ALLOCATE_MAX,
@@ -71,15 +71,15 @@ impl Command {
             | Command::Stop { reason, .. }
             | Command::StopForGood { reason, .. }
             | Command::Unlist { reason, .. }
-            | Command::SetHealth { failure: Some(reason), .. }
-            | Command::Release {
-                facts: ReleaseFacts { by: Releaser::Operator { reason }, .. },
-                ..
+            | Command::SetHealth { failure: Some(reason), .. } => {
+                check_text("reason", reason, REASON_MAX_BYTES)
             }
-            | Command::ReleaseForGood {
-                facts: ReleaseFacts { by: Releaser::Operator { reason }, .. },
-                ..
-            } => check_text("reason", reason, REASON_MAX_BYTES),
+            Command::Release { facts, .. } | Command::ReleaseForGood { facts, .. } => {
+                match &facts.by {
+                    Releaser::Operator { reason } => check_text("reason", reason, REASON_MAX_BYTES),
+                    Releaser::Holder(_) => Ok(()),
+                }
+            }
             Command::UpdateWorker { patch, .. } => patch.validate(),
             Command::SetSizing { sizing, initial: _ } => sizing.validate(),
             Command::RecordCertificates { records } => check_records(records),
@@ -95,8 +95,6 @@ impl Command {
             | Command::ConfirmReadiness { .. }
             | Command::Attach { .. }
             | Command::TakeOver { .. }
-            | Command::Release { .. }
-            | Command::ReleaseForGood { .. }
             | Command::Reclaim { .. }
             | Command::RevokeLease { .. }
             | Command::ExpireLease { .. }
