@@ -554,16 +554,16 @@ async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Resul
     if evict {
         let held = allocations_on(client, &name).await?;
         let reason = reason.unwrap_or_default();
-        portwarden_jobs::mark_to_stop(
-            client,
-            &held,
-            &reason,
-            false,
-            |_| v1::stop_request::Kind::Evict,
-            output::note,
-        )
-        .await
-        .map_err(repeatable)?;
+        let eviction = |held: &v1::Allocation| v1::StopRequest {
+            name: held.name.clone(),
+            token: held.token,
+            reason: reason.clone(),
+            kind: v1::stop_request::Kind::Evict.into(),
+            for_good: false,
+        };
+        portwarden_jobs::mark_to_stop(client, &held, eviction, output::note)
+            .await
+            .map_err(repeatable)?;
     }
 
     let request = v1::ListQueueRequest { worker: name.clone(), ..Default::default() };

@@ -102,12 +102,10 @@ impl Targets {
         note: fn(&str),
     ) -> Result<StopReport> {
         let mut report = StopReport::default();
-        let kind_for = |array: Option<&str>| {
-            if array.is_some_and(|array| self.whole.contains(array)) {
-                Kind::Array
-            } else {
-                Kind::Instance
-            }
+        let stop_of = |name: &str, token: u64, array: Option<&str>| {
+            let is_whole = array.is_some_and(|array| self.whole.contains(array));
+            let kind = if is_whole { Kind::Array } else { Kind::Instance }.into();
+            v1::StopRequest { name: name.into(), token, reason: reason.into(), kind, for_good }
         };
 
         // Later submissions go first, so that they do not fail because of a stopped dependency.
@@ -121,15 +119,16 @@ impl Targets {
         }
 
         // The waiting requests leave first, so that they do not get what the others release.
-        let (dequeued, granted) =
-            dequeue(client, &self.waiting, reason, for_good, kind_for).await?;
+        let of_request =
+            |request: &v1::WaitingRequest| stop_of(request.name(), request.ticket, request.array());
+        let (dequeued, granted) = dequeue(client, &self.waiting, of_request).await?;
         for submission in &mut self.submitted {
             self.held.extend(submission.settle(client).await?);
         }
         let found =
             self.held.into_iter().chain(granted).unique_by(|held| held.name.clone()).collect_vec();
-        let kind_of = |held: &v1::Allocation| kind_for(held.array());
-        let mut left = mark_to_stop(client, &found, reason, for_good, kind_of, note).await?;
+        let of_allocation = |held: &v1::Allocation| stop_of(&held.name, held.token, held.array());
+        let mut left = mark_to_stop(client, &found, of_allocation, note).await?;
 
         if !for_good {
             note_lost_places(&left, note);
@@ -200,22 +199,17 @@ fn running_in(submissions: &[Submission]) -> impl Iterator<Item = String> {
 }
 
 /// Takes requests out of the queue. Returns the names of the removed ones, and the allocations of
-/// those that were granted before they could be removed. `kind_for` takes the array of a request.
+/// those that were granted before they could be removed.
 async fn dequeue(
     client: &Client,
     requests: &[v1::WaitingRequest],
-    reason: &str,
-    for_good: bool,
-    kind_for: impl Fn(Option<&str>) -> Kind,
+    stop_of: impl Fn(&v1::WaitingRequest) -> v1::StopRequest,
 ) -> Result<(Vec<String>, Vec<v1::Allocation>), ClientError> {
     let (mut removed, mut granted) = (Vec::new(), Vec::new());
     // Remove the requests from the back. If the first one left first, the next would be granted its
     // reserved GPUs.
     for request in requests.iter().rev() {
-        let (name, token) = (request.name().into(), request.ticket);
-        let kind = kind_for(request.array()).into();
-        let stop = v1::StopRequest { name, token, reason: reason.into(), kind, for_good };
-        match client.stop_with(stop).await {
+        match client.stop_with(stop_of(request)).await {
             Ok(_) => removed.extend(request.names.iter().cloned()),
             Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => {
                 granted.extend(allocations_of(client, request).await?);
@@ -230,16 +224,12 @@ async fn dequeue(
 pub async fn mark_to_stop(
     client: &Client,
     found: &[v1::Allocation],
-    reason: &str,
-    for_good: bool,
-    kind_for: impl Fn(&v1::Allocation) -> Kind,
+    stop_of: impl Fn(&v1::Allocation) -> v1::StopRequest,
     note: fn(&str),
 ) -> Result<Marked, ClientError> {
     let mut marked = Marked::new();
     for held in found {
-        let (name, token, kind) = (held.name.clone(), held.token, kind_for(held).into());
-        let request = v1::StopRequest { name, token, reason: reason.into(), kind, for_good };
-        match client.stop_with(request).await {
+        match client.stop_with(stop_of(held)).await {
             Ok(answer) => {
                 if let Some(held) = answer.allocation {
                     marked.insert(held.name.clone(), held);
