@@ -4,6 +4,7 @@ use portwarden_proto::{methods, v1};
 use tokio::time::Instant;
 use tonic::Code;
 
+use super::release::by_holder;
 #[cfg(doc)]
 use crate::Reason;
 use crate::transport::batch::Command;
@@ -105,9 +106,7 @@ impl Client {
     ///
     /// `TOKEN` if the allocation has another token, or a [common error](Client#common-errors).
     pub async fn release(&self, name: &str, token: u64) -> Result<v1::ReleaseResponse> {
-        let authority = Some(v1::release_request::Authority::Token(token));
-        self.release_with(v1::ReleaseRequest { name: name.into(), authority, ..Default::default() })
-            .await
+        self.release_with(by_holder(name, token)).await
     }
 
     /// Releases an allocation with full control over the request, such as `may_run` and `now`. A

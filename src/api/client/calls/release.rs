@@ -41,23 +41,19 @@ impl Client {
     ///
     /// The errors of [`Client::release`].
     pub async fn release_may_run(&self, held: &v1::Allocation) -> Result<v1::ReleaseResponse> {
-        self.release_with(v1::ReleaseRequest {
-            name: held.name.clone(),
-            authority: Some(v1::release_request::Authority::Token(held.token)),
-            may_run: true,
-            ..Default::default()
-        })
-        .await
+        self.release_with(v1::ReleaseRequest { may_run: true, ..by_holder(&held.name, held.token) })
+            .await
     }
 }
 
+pub(super) fn by_holder(name: &str, token: u64) -> v1::ReleaseRequest {
+    let authority = Some(v1::release_request::Authority::Token(token));
+    v1::ReleaseRequest { name: name.into(), authority, ..Default::default() }
+}
+
 fn request_for(held: &v1::Allocation) -> v1::ReleaseRequest {
-    v1::ReleaseRequest {
-        name: held.name.clone(),
-        authority: Some(v1::release_request::Authority::Token(held.token)),
-        now: has_pids_of_host() && held.liveness.as_ref().is_some_and(is_own_process),
-        ..Default::default()
-    }
+    let now = has_pids_of_host() && held.liveness.as_ref().is_some_and(is_own_process);
+    v1::ReleaseRequest { now, ..by_holder(&held.name, held.token) }
 }
 
 /// In another pid namespace, the pid of the caller may be that of another process.

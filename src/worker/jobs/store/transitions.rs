@@ -250,16 +250,7 @@ impl Submission {
             // record prevents the start.
             let record = self.jobs[&index].clone();
             if self.advance(index, Record { version: record.version + 1, ..record })? {
-                let name = held.name.clone();
-                let authority = Some(v1::release_request::Authority::Token(held.token));
-                client
-                    .release_with(v1::ReleaseRequest {
-                        name,
-                        authority,
-                        may_run: true,
-                        ..Default::default()
-                    })
-                    .await?;
+                client.release_may_run(held).await?;
             }
         }
         Ok(())
