@@ -23,7 +23,6 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, BufWriter, ReadBuf}
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tonic::codegen::http::Uri;
-use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint};
 use tower::{ServiceExt as _, service_fn};
 
@@ -45,14 +44,6 @@ pub struct Coalesced<Io> {
 impl<Io: AsyncWrite> Coalesced<Io> {
     pub fn new(io: Io) -> Self {
         Coalesced { io: BufWriter::with_capacity(BUFFER_BYTES, io), yielded: false }
-    }
-}
-
-impl<Io: AsyncWrite + Connected> Connected for Coalesced<Io> {
-    type ConnectInfo = Io::ConnectInfo;
-
-    fn connect_info(&self) -> Io::ConnectInfo {
-        self.io.get_ref().connect_info()
     }
 }
 

@@ -22,7 +22,6 @@ use std::sync::Arc;
 
 use bincode::{BorrowDecode, Encode};
 use imbl::{OrdMap, Vector};
-use strum::IntoStaticStr;
 
 use super::port_states::{Kept, PortState, PortStates};
 use crate::limits::CONTIGUOUS_WINDOWS_MAX;
@@ -47,10 +46,7 @@ pub enum PastPortState {
 }
 
 /// The origin of a quarantine.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, Encode, BorrowDecode,
-)]
-#[strum(serialize_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, BorrowDecode)]
 pub enum Source {
     /// An operator set the quarantine, and only an operator can lift it.
     Operator,
@@ -58,12 +54,6 @@ pub enum Source {
     Conflict,
     /// The worker's agent saw an unknown process use the port or GPU, or saw the GPU fail.
     Observed,
-}
-
-impl Source {
-    pub fn name(self) -> &'static str {
-        self.into()
-    }
 }
 
 /// The reason why a port cannot be granted.

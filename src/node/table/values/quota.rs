@@ -3,7 +3,6 @@
 use std::fmt;
 
 use bincode::{BorrowDecode, Encode};
-use strum::IntoStaticStr;
 
 use super::allocation::Allocation;
 use super::clock::check_time;
@@ -58,10 +57,7 @@ impl Quota {
 }
 
 /// A resource that quotas limit.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, Encode, BorrowDecode,
-)]
-#[strum(serialize_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, BorrowDecode)]
 pub enum Limit {
     Gpus,
     GpuMemory,
@@ -73,10 +69,6 @@ pub enum Limit {
 impl Limit {
     pub const ALL: [Limit; 5] =
         [Limit::Gpus, Limit::GpuMemory, Limit::Ports, Limit::Cpus, Limit::Memory];
-
-    pub fn name(self) -> &'static str {
-        self.into()
-    }
 }
 
 /// An amount of each resource. A GPU counts once, however many shares of it an owner has.
