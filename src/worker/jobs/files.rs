@@ -117,10 +117,6 @@ pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-pub fn now_ms() -> u64 {
-    portwarden_proto::ms(UNIX_EPOCH.elapsed().unwrap_or_default())
-}
-
 /// Returns a different text on each call, for a file whose readers only look for a change.
 pub fn unique_text() -> String {
     format!("{} {}", UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos(), std::process::id())

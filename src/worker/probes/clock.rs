@@ -11,8 +11,8 @@ pub fn boot_clock() -> Clock {
     Arc::new(|| Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default())
 }
 
-/// The current Unix time in milliseconds. It is displayed, and decides when new certificates and
-/// access tokens expire.
+/// The current Unix time in milliseconds. It is displayed, dates the records of jobs, and decides
+/// when new certificates and access tokens expire.
 pub fn wall_clock_ms() -> u64 {
     portwarden_proto::ms(UNIX_EPOCH.elapsed().unwrap_or_default())
 }

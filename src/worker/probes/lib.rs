@@ -81,7 +81,7 @@ pub use self::processes::{describe as describe_process, start_ticks};
 pub use self::proxies::is_port_proxy;
 use self::proxies::{Containers, Target};
 pub use self::ranges::LocalPorts;
-pub use self::runner::{local_process, own_runner};
+pub use self::runner::{local_process, own_process, own_runner};
 use self::sockets::{Socket, SocketState};
 
 /// The name of the rendezvous port of a job on several machines. Its program may open that port

@@ -8,11 +8,15 @@ use portwarden_proto::v1;
 use crate::identity::boot_id;
 use crate::processes::{pid_namespace, start_ticks};
 
+pub fn own_process() -> io::Result<v1::Process> {
+    let pid = std::process::id();
+    Ok(v1::Process { pid, start_ticks: start_ticks(pid)? })
+}
+
 /// This process, as a runner without a container.
 pub fn own_runner() -> io::Result<v1::Runner> {
-    let pid = std::process::id();
     Ok(v1::Runner {
-        process: Some(v1::Process { pid, start_ticks: start_ticks(pid)? }),
+        process: Some(own_process()?),
         boot_id: boot_id()?,
         pid_namespace: pid_namespace()?,
         has_container: false,

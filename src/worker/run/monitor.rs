@@ -27,7 +27,7 @@ use std::time::Duration;
 use itertools::{Itertools as _, iproduct};
 use portwarden_client::{Client, ClientError, Refused, Watch};
 use portwarden_probes::gpus::NoGpus;
-use portwarden_probes::{Host as _, Linux, SampleRequest, boot_id, own_runner, start_ticks};
+use portwarden_probes::{Host as _, Linux, SampleRequest, boot_id, own_process, own_runner};
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_proto::{Reason, ms, v1};
 use portwarden_table::{Revision, limits};
@@ -306,11 +306,6 @@ pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<RunE
 /// may still be starting, or run as another user. The next confirmation replaces it.
 pub(super) fn own_handle() -> std::io::Result<v1::Liveness> {
     Ok(v1::Liveness { boot_id: boot_id()?, handle: Some(Handle::Process(own_process()?)) })
-}
-
-pub(super) fn own_process() -> std::io::Result<v1::Process> {
-    let pid = std::process::id();
-    Ok(v1::Process { pid, start_ticks: start_ticks(pid)? })
 }
 
 /// The claim for exactly the ports and GPUs of an allocation. The cluster does not return the

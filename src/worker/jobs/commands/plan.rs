@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use itertools::Itertools as _;
 use portwarden_client::Client;
+use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
 use portwarden_proto::v1::claim::Placement;
 use portwarden_run::{SUMMARY_TARGET, host};
@@ -15,7 +16,6 @@ use tracing::{info, warn};
 use super::standbys::NO_STANDBY;
 use crate::cluster::Cluster;
 use crate::error::{JobError, Result};
-use crate::files::now_ms;
 use crate::runner::logout::{LOGOUT_KILLS, logout_kills};
 use crate::runner::order::{Action, Sender};
 use crate::scheduler::avoidance::excluding;
@@ -49,7 +49,7 @@ impl Plan {
     pub async fn new(client: &Client, mut spec: Spec, anywhere: bool) -> Result<Plan> {
         spec.directory = env::current_dir()?;
         spec.required_paths = requirements::of_program(&spec.job.command[0]);
-        spec.submitted_at_ms = now_ms();
+        spec.submitted_at_ms = wall_clock_ms();
         spec.cluster = Cluster::of(client).await?;
         spec.confinement = confinement(&spec.cluster)?;
 

@@ -10,12 +10,12 @@ use std::path::PathBuf;
 use itertools::Itertools as _;
 use portwarden_client::error_keys as keys;
 use portwarden_client::{Client, ClientError};
+use portwarden_probes::wall_clock_ms;
 use portwarden_proto::{Reason, v1};
 use serde::Serialize;
 
 use crate::cluster::Cluster;
 use crate::error::Result;
-use crate::files::now_ms;
 use crate::listing::{Held, Queue, read_held, read_queue};
 use crate::scheduler::election::{Election, LeaseCache};
 use crate::store::dependency::Verdict;
@@ -330,7 +330,7 @@ impl View {
         let (start, exit_code) =
             if waits { (None, None) } else { (record.start(), record.exit_code()) };
         let until_ms = match record.state() {
-            State::Running => unconfirmed.is_none().then(now_ms),
+            State::Running => unconfirmed.is_none().then(wall_clock_ms),
             _ => record.exited_at_ms(),
         };
         let mut ranks = Vec::new();

@@ -13,6 +13,7 @@ use std::io;
 use std::time::Duration;
 
 use portwarden_client::{ClientError, LeaseStatus};
+use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
 use rustix::fs::{Access, access};
 use tokio::time::Instant;
@@ -24,7 +25,7 @@ use super::round::StoreHealth;
 use super::state::{ROUND_INTERVAL, Scheduler, lease_ttl};
 use crate::cluster::Cluster;
 use crate::error::Result;
-use crate::files::{is_full, now_ms};
+use crate::files::is_full;
 use crate::listing::{Held, read_held, read_queue};
 use crate::store::dependency::Verdict;
 use crate::store::failures::{FailingPlace, Findings};
@@ -76,7 +77,7 @@ impl Scheduler {
 
     /// The probes of a recent `submit` on this machine are newer than the known outages.
     fn note_probes_of_submit(&mut self, backlog: &Backlog) {
-        let (spec, now_ms) = (&backlog.submission.spec, now_ms());
+        let (spec, now_ms) = (&backlog.submission.spec, wall_clock_ms());
         if self.service.standby.is_some() || now_ms >= spec.submitted_at_ms + PROBE_TTL_MS {
             return;
         }
@@ -99,7 +100,7 @@ impl Scheduler {
         self.read_claims(backlogs, is_audit).await?;
 
         let now = Instant::now();
-        (self.observed.now, self.observed.now_ms) = (now, now_ms());
+        (self.observed.now, self.observed.now_ms) = (now, wall_clock_ms());
         let reads_all = is_audit || self.refresh_at <= now;
         if self.dry_runs_at <= now {
             self.observed.unfit.clear();

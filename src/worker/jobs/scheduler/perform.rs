@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use portwarden_client::error_keys as keys;
 use portwarden_client::{ClientError, Reason};
+use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
 use tokio::time::Instant;
 use tracing::warn;
@@ -20,7 +21,6 @@ use super::round::{Next, Round, Step, in_flight};
 use super::state::{ROUND_INTERVAL, Scheduler, Sent, lease_ttl};
 use super::window::Shape;
 use crate::error::Result;
-use crate::files::now_ms;
 use crate::runner::order::Action;
 use crate::spec::queue_settings::{QueueSettings, Update};
 use crate::store::failures::FailingPlace;
@@ -353,7 +353,7 @@ impl Scheduler {
             (Action::Probe, None) => {
                 outages.remove(&worker);
             }
-            (Action::Probe, Some(why)) => record_outage(outages, &worker, &why, now_ms()),
+            (Action::Probe, Some(why)) => record_outage(outages, &worker, &why, wall_clock_ms()),
             (Action::Start { index, version, .. }, Some(why))
                 if submission.jobs[&index].version == version =>
             {
@@ -363,7 +363,7 @@ impl Scheduler {
                 // If this loses its race, the job has started or was stopped.
                 let withdrawn = submission.set(index, State::Waiting, &text);
                 if !matches!(withdrawn, Ok(false)) {
-                    record_outage(outages, &worker, &why, now_ms());
+                    record_outage(outages, &worker, &why, wall_clock_ms());
                 }
                 if withdrawn? && is_new {
                     submission.log(index, &format!("{text}; the job waits again"));

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use portwarden_client::{Client, ClientError, Holding, Keeper};
+use portwarden_probes::wall_clock_ms;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::warn;
@@ -13,7 +14,6 @@ use super::round::{Observed, StoreHealth};
 use super::service::Service;
 use crate::cluster::Cluster;
 use crate::error::{JobError, Result};
-use crate::files::now_ms;
 use crate::runner::order::{Action, Courier};
 
 /// The longest time between two rounds. The end of a job causes no event after its record is
@@ -72,7 +72,10 @@ impl Scheduler {
             client,
             prefix,
             courier,
-            observed: Observed { store: StoreHealth::Suspect, ..Observed::at(now, now_ms()) },
+            observed: Observed {
+                store: StoreHealth::Suspect,
+                ..Observed::at(now, wall_clock_ms())
+            },
             cluster: None,
             caller: String::new(),
             leases: BTreeMap::new(),

@@ -14,6 +14,7 @@
 
 use std::io;
 
+use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
 use procfs::ProcError;
 use procfs::process::Process;
@@ -21,7 +22,6 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 use super::host::{Host, Relation};
-use crate::files::now_ms;
 use crate::spec::queue_settings::QueueSettings;
 
 /// The [`Stage`] of a job without its data, as users see it.
@@ -200,7 +200,7 @@ impl Record {
 
     fn next_version(&self, stage: Stage, reason: &str) -> Record {
         let version = self.version + 1;
-        Record { version, at_ms: now_ms(), stage, reason: reason.into(), ..self.clone() }
+        Record { version, at_ms: wall_clock_ms(), stage, reason: reason.into(), ..self.clone() }
     }
 }
 
@@ -356,7 +356,7 @@ impl Start {
         Ok(Start {
             worker: held.worker.clone(),
             gpus: held.gpus.clone(),
-            at_ms: now_ms(),
+            at_ms: wall_clock_ms(),
             pid: pid.cast_signed(),
             start_ticks,
             host: Host::of(runner, &held.address)?,

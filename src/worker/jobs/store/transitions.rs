@@ -12,6 +12,7 @@ use std::{fs, io};
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError};
 use portwarden_planted::{self as planted, Bug};
+use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
 use portwarden_run::{Acquirer, Grant, Launch, Machine, RunError};
 use tracing::warn;
@@ -355,7 +356,7 @@ impl Submission {
         self.reap(&self.spec.local.clone())?;
 
         let mut count = 0;
-        let at_ms = files::now_ms();
+        let at_ms = wall_clock_ms();
         for index in states.iter().flat_map(|state| self.in_state(*state)).sorted().dedup() {
             let queue_settings = Some(update.apply(self.queue_settings(index)));
             if self.advance(index, Record { queue_settings, ..self.jobs[&index].retried(at_ms) })? {
