@@ -488,7 +488,6 @@ impl SnapshotStore {
     /// - [`StoreError::Gap`] if entries are missing between the newest snapshot and the log.
     /// - The errors of [`SnapshotFile::read`], because the new file is read back.
     pub fn write(&self, head: &SnapshotHead, state: &State) -> Result<SnapshotFile, StoreError> {
-        let dir = &self.shared.dir;
         let temp = self.temp()?;
         let fill = || {
             let out = EarlyWriteback { file: temp.as_file(), length_bytes: 0, submitted_bytes: 0 };
@@ -498,11 +497,7 @@ impl SnapshotStore {
         };
         fill().map_err(StoreError::io(temp.path(), "cannot be written"))?;
 
-        let path = dir.join(name(head));
-        temp.persist(&path).map_err(|e| StoreError::io(&path, "cannot be created")(e.error))?;
-        sync_dir(dir)?;
-        let file = SnapshotFile::open(&path, None)?;
-
+        let file = self.persist(temp.into_temp_path(), &self.shared.dir.join(name(head)))?;
         self.add(&mut self.files(), file.clone())?;
         Ok(file)
     }
@@ -527,10 +522,7 @@ impl SnapshotStore {
             path.set_extension(format!("copy.{SUFFIX}"));
         }
 
-        let temp = self.copy_to_temp(&newest)?;
-        temp.persist(&path).map_err(|e| StoreError::io(&path, "cannot be created")(e.error))?;
-        sync_dir(dir)?;
-        let copy = SnapshotFile::open(&path, None)?;
+        let copy = self.persist(self.copy_to_temp(&newest)?, &path)?;
 
         let mut files = self.files();
         if files.iter().any(|file| file.head() == copy.head()) {
@@ -578,10 +570,7 @@ impl SnapshotStore {
             Some(temp) if temp.parent() == Some(dir) => temp,
             _ => self.copy_to_temp(received)?,
         };
-
-        temp.persist(&path).map_err(|e| StoreError::io(&path, "cannot be created")(e.error))?;
-        sync_dir(dir)?;
-        let file = SnapshotFile::open(&path, None)?;
+        let file = self.persist(temp, &path)?;
 
         let mut files = self.files();
         let gone: Vec<_> = files.drain(..).filter(|kept| kept.0.path != path).collect();
@@ -609,6 +598,13 @@ impl SnapshotStore {
             .and_then(|_| copy.as_file().sync_all())
             .map_err(StoreError::io(copy.path(), "cannot be written"))?;
         Ok(copy.into_temp_path())
+    }
+
+    /// Renames a synced temporary file to `path`, makes that durable, and reads the file back.
+    fn persist(&self, temp: TempPath, path: &Path) -> Result<SnapshotFile, StoreError> {
+        temp.persist(path).map_err(|e| StoreError::io(path, "cannot be created")(e.error))?;
+        sync_dir(&self.shared.dir)?;
+        SnapshotFile::open(path, None)
     }
 
     /// Creates a temporary file in the directory of the snapshots.
