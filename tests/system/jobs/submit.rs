@@ -17,11 +17,21 @@ use super::JOB;
 /// is deleted.
 const FILL: &str =
     "sh -c 'exec >filler 2>&-; while [ -e filler ]; do cat /dev/zero; sleep 0.1; done'";
-const FULL: &str = "cannot write to the disk /home,";
 
 fn wait_until_full(machine: &Machine) {
     wait_for("a full disk", || {
         (machine.sh("root", "stat -f -c %a .").stdout() == "0\n").then_some(())
+    });
+}
+
+/// Waits until `jobs` reports the full disk. A scheduler tests the disk with a temporary file, so a
+/// block can become free just after the disk was filled.
+fn wait_for_note_of_full_disk(machine: &Machine, user: &str, filler: &str) {
+    wait_for("the note about the full disk", || {
+        machine.sh("root", &format!("cat /dev/zero >>{filler}"));
+        let jobs = machine.cli(user, "jobs");
+        jobs.ok();
+        jobs.stderr().contains("cannot write to the disk /home,").then_some(())
     });
 }
 
@@ -191,7 +201,7 @@ fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_a_dead_submitter_
     }
     machines[0].power_on();
     for user in USERS {
-        machines[0].cli(user, "jobs").refused(0, FULL);
+        wait_for_note_of_full_disk(&machines[0], user, "filler");
     }
     machines[0].sh("root", "rm filler").ok();
     let other = &machines[1];
@@ -365,8 +375,8 @@ fn full_home_neither_prevents_a_stop_nor_keeps_a_gpu_nor_repeats_a_job() {
     wait_for("the free GPUs", || {
         (machine.count("queue") + machine.count("list") == 0).then_some(())
     });
-    machine.sh("alice", &format!("kill -9 {run}; cat /dev/zero >>filler"));
-    alice("jobs").refused(0, FULL);
+    machine.sh("alice", &format!("kill -9 {run}"));
+    wait_for_note_of_full_disk(&machine, "alice", "../alice/filler");
 
     machine.sh("alice", "chmod u+w .local/state/portwarden/jobs/*/records; rm filler").ok();
     machine.wait_for_states("done fills next", "interrupted stopped succeeded");
