@@ -9,12 +9,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use futures::{StreamExt as _, poll};
+use futures::{FutureExt as _, StreamExt as _, poll};
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{RPCError, RaftError};
 use openraft::network::{RPCOption, RaftNetworkFactory as _, v2::RaftNetworkV2 as _};
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, AppendError};
 use portwarden_proto::peer as proto;
 use portwarden_raft::*;
 use portwarden_storage::DataDir;
@@ -581,6 +581,35 @@ impl Gate {
             && to.write_all(&buffer[..length]).await.is_ok()
         {}
     }
+}
+
+/// Heartbeats share a stream, on which only the order relates a response to its request.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn response_to_an_abandoned_heartbeat_does_not_count_for_the_next() {
+    let cluster = cluster(3, 50_000).await;
+    let nodes = &cluster.nodes;
+    let leader = write(nodes, &[samples::register("w1", 0)]).await;
+    let (leader, follower) = (&nodes[leader], &nodes[(leader + 1) % 3]);
+    follower.caught_up(leader).await;
+
+    let gate = Gate::before(follower).await;
+    let member = Member { peer: gate.address.to_string(), ..Member::default() };
+    let mut client = leader.network.clone().new_heartbeat_client(follower.id, &member).await;
+    let mut heartbeat = async |vote| {
+        let request =
+            AppendEntriesRequest { vote, prev_log_id: None, entries: vec![], leader_commit: None };
+        client.append_entries(request, RPCOption::new(TIMEOUT)).await.unwrap()
+    };
+    let current = leader.raft.metrics().borrow_watched().vote;
+    assert!(heartbeat(current).await.is_ok());
+
+    gate.passes_responses.send_replace(false);
+    assert!(heartbeat(current).now_or_never().is_none());
+    gate.passes_responses.send_replace(true);
+
+    let outdated = Vote::new_committed(current.leader_id.term - 1, leader.id);
+    let response = heartbeat(outdated).await;
+    assert!(matches!(response, Err(AppendError::HigherVote(_))), "{response:?}");
 }
 
 /// A response that a follower sent before a read must not confirm the leadership for that read,

@@ -1,6 +1,8 @@
 //! Sends Raft's own messages to one member: votes, log entries, snapshots and transfers of the
 //! leadership.
 
+mod heartbeats;
+
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -29,30 +31,38 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
+use self::heartbeats::Heartbeats;
 use super::snapshot::{SNAPSHOT_CHUNKS_AHEAD, check_snapshot, send_file, stalled};
 use super::{
     APPEND_TIMEOUT, AppendReply, CONNECT_TIMEOUT, Lane, PeerNetwork, Rejected, VOTE_TIMEOUT,
 };
 use crate::convert::{self, Malformed, read_log_id, wire_entry, wire_log_id, wire_vote};
 use crate::flow::{Flow, paced};
-use crate::types::{Member, NodeId, Snapshot, TypeConfig, Vote};
+use crate::types::{LogId, Member, NodeId, Snapshot, TypeConfig, Vote};
 
 impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: NodeId, node: &Member) -> PeerClient {
         let (network, member) = (self.clone(), node.clone());
-        PeerClient { network, target, member }
+        PeerClient { network, target, member, heartbeats: None }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> PeerClient {
+        let client = self.new_client(target, node).await;
+        PeerClient { heartbeats: Some(Heartbeats::default()), ..client }
     }
 }
 
 /// Sends the Raft messages of this node to one peer.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub struct PeerClient {
     network: PeerNetwork,
     target: NodeId,
     /// The peer's record in the membership when Raft created this client.
     member: Member,
+    /// Set in the client that Raft uses only for heartbeats.
+    heartbeats: Option<Heartbeats>,
 }
 
 impl PeerClient {
@@ -81,6 +91,15 @@ impl PeerClient {
         Ok(())
     }
 
+    /// Fails if the peer no longer has the address of a stream. Responses from there do not count.
+    #[expect(clippy::result_large_err, reason = "openraft defines the error")]
+    fn check_not_moved(&self, address: &str) -> Result<(), Rejected> {
+        if self.address() != address {
+            return Err(self.broken(address, "has moved to another address"));
+        }
+        Ok(())
+    }
+
     /// The header for this peer. Raft can have a newer membership than the rest of the node, so its
     /// record comes first.
     fn header(&self) -> Option<proto::Header> {
@@ -104,11 +123,12 @@ impl PeerClient {
         }
     }
 
+    fn broken(&self, address: &str, how: &str) -> Rejected {
+        NetworkError::from_string(format!("node {} at {address} {how}", self.target)).into()
+    }
+
     fn malformed(&self, why: Malformed) -> Rejected {
-        let target = self.target;
-        let address = self.address();
-        let text = format!("node {target} at {address} sent a malformed response: {why}");
-        NetworkError::from_string(text).into()
+        self.broken(&self.address(), &format!("sent a malformed response: {why}"))
     }
 
     fn timed_out(&self, action: RPCTypes, timeout: Duration) -> Timeout<TypeConfig> {
@@ -182,6 +202,14 @@ impl PeerClient {
         };
         read().map_err(|why| self.malformed(why))
     }
+
+    /// Records that the peer has accepted a request of this term, and has the log up to `matched`.
+    fn note_accepted(&self, term: u64, matched: Option<LogId>) {
+        if let Some(entry) = &matched {
+            self.network.note_acknowledged(self.target, term, entry);
+        }
+        self.network.append_accepted(self.target);
+    }
 }
 
 fn wire_append(
@@ -212,16 +240,11 @@ impl AppendResponses<'_> {
     /// in flight.
     async fn next(&mut self) -> Option<AppendReply> {
         let client = self.client;
-        let broke = |how: &str| {
-            let target = client.target;
-            let address = &self.address;
-            let why = format!("node {target} at {address} {how}");
-            Some(Err(NetworkError::from_string(why).into()))
-        };
+        let broke = |how: &str| Some(Err(client.broken(&self.address, how)));
 
         loop {
-            if client.address() != self.address {
-                return broke("has moved to another address");
+            if let Err(moved) = client.check_not_moved(&self.address) {
+                return Some(Err(moved));
             }
 
             let due = self.flow.is_due();
@@ -231,8 +254,8 @@ impl AppendResponses<'_> {
                         return broke("sent a response without a request");
                     };
                     // The new address may have been proposed while this node waited.
-                    if client.address() != self.address {
-                        return broke("has moved to another address");
+                    if let Err(moved) = client.check_not_moved(&self.address) {
+                        return Some(Err(moved));
                     }
 
                     let read = client.read_append(answer);
@@ -245,16 +268,14 @@ impl AppendResponses<'_> {
                         let seconds = sent.at.elapsed().as_secs_f64();
                         histogram!("portwarden_replicate_seconds").record(seconds);
                     }
-                    // A heartbeat does not keep entries in the log, and its response shows that the
-                    // peer is alive.
+                    // A request without entries does not keep any in the log.
                     if sent.has_entries && client.network.needs_snapshot(&read) {
                         return broke("is too far behind for log entries and needs a snapshot");
                     }
 
-                    if let (Ok(Ok(Some(at))), Some(term)) = (&read, self.term) {
-                        client.network.note_acknowledged(client.target, term, at);
+                    if let (Ok(Ok(matched)), Some(term)) = (&read, self.term) {
+                        client.note_accepted(term, *matched);
                     }
-                    client.network.append_accepted(client.target);
                     return Some(read);
                 }
                 Ok(Ok(None)) if self.flow.is_due() => return broke("did not answer all requests"),
@@ -296,6 +317,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let client: &'s PeerClient = self;
+        if let Some(heartbeats) = &client.heartbeats {
+            let responses = input.then(|heartbeat| heartbeats.send(client, heartbeat));
+            return Box::pin(async { Ok(responses.boxed()) });
+        }
+
         let mut header = client.header();
         let (requests, flow) = paced(input);
         let mut requests = requests.map(move |request| wire_append(header.take(), &request));

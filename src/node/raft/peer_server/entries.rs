@@ -34,8 +34,7 @@ pub(super) async fn wait_for_removal(network: PeerNetwork, member: NodeId) {
 /// still alive.
 pub(super) struct LeaderStream {
     pub network: PeerNetwork,
-    /// The leader has ended the stream normally. Each heartbeat has a stream of its own, so this is
-    /// frequent.
+    /// The leader has ended the stream normally. A leader of 0.8.0 does so after each heartbeat.
     pub ended_normally: Arc<AtomicBool>,
 }
 

@@ -1,0 +1,92 @@
+//! Sends the heartbeats for one member on one append stream.
+//!
+//! Each read round sends a heartbeat to each follower, and a new HTTP/2 stream would cost more than
+//! the message itself. So the stream stays open between heartbeats.
+//!
+//! A response must never count for a later heartbeat, or a deposed leader could answer a read. So a
+//! heartbeat owns the stream while it waits, and returns it only after the member has accepted that
+//! heartbeat. After an error, a timeout or a cancellation, the next heartbeat opens a new stream.
+
+use std::sync::Mutex;
+
+use futures::{StreamExt as _, TryFutureExt as _, stream};
+use openraft::RPCTypes;
+use openraft::raft::AppendEntriesRequest;
+use portwarden_proto::peer as proto;
+use portwarden_util::guard;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Response, Streaming};
+
+use super::{PeerClient, wire_append};
+use crate::peer_client::{APPEND_TIMEOUT, AppendReply, CONNECT_TIMEOUT, Rejected};
+use crate::types::TypeConfig;
+
+type Heartbeat = AppendEntriesRequest<TypeConfig>;
+
+#[derive(Debug, Default)]
+pub(super) struct Heartbeats {
+    /// A stream on which each heartbeat has had its response.
+    idle: Mutex<Option<OpenStream>>,
+}
+
+#[derive(Debug)]
+struct OpenStream {
+    address: String,
+    requests: mpsc::Sender<proto::AppendRequest>,
+    responses: Streaming<proto::AppendResponse>,
+}
+
+impl Heartbeats {
+    /// Sends a heartbeat to the peer of `client`, and waits for its response.
+    pub async fn send(&self, client: &PeerClient, heartbeat: Heartbeat) -> AppendReply {
+        client.check_not_suspended(Some(heartbeat.vote.leader_id.term))?;
+
+        let reply = self.exchange(client, &heartbeat).await;
+        match &reply {
+            Ok(Ok(matched)) => client.note_accepted(heartbeat.vote.leader_id.term, *matched),
+            Ok(Err(_)) => {}
+            Err(why) => client.network.append_failed(client.target, why),
+        }
+        reply
+    }
+
+    async fn exchange(&self, client: &PeerClient, heartbeat: &Heartbeat) -> AppendReply {
+        let idle = guard(&self.idle).take();
+        let mut stream = if let Some(stream) = idle
+            && stream.address == client.address()
+            && stream.requests.try_send(wire_append(None, heartbeat)).is_ok()
+        {
+            stream
+        } else {
+            OpenStream::begin_with(client, heartbeat).await?
+        };
+
+        let response = stream.responses.message().map_ok(Response::new);
+        let response = client.within(RPCTypes::AppendEntries, APPEND_TIMEOUT, response).await?;
+        let Some(response) = response else {
+            return Err(client.broken(&stream.address, "did not answer a heartbeat"));
+        };
+        client.check_not_moved(&stream.address)?;
+
+        // The peer ends the stream after a refusal.
+        let result = client.read_append(response)?;
+        if result.is_ok() {
+            *guard(&self.idle) = Some(stream);
+        }
+        Ok(result)
+    }
+}
+
+impl OpenStream {
+    async fn begin_with(client: &PeerClient, heartbeat: &Heartbeat) -> Result<Self, Rejected> {
+        let first = wire_append(client.header(), heartbeat);
+        let (requests, later) = mpsc::channel(1);
+
+        let address = client.address();
+        let mut peer = client.rpc()?;
+        let call = peer.append(stream::iter([first]).chain(ReceiverStream::new(later)));
+        let responses = client.within(RPCTypes::AppendEntries, CONNECT_TIMEOUT, call).await?;
+        Ok(OpenStream { address, requests, responses })
+    }
+}
