@@ -7,19 +7,22 @@
 //!
 //! Without that variable, this build is its own baseline.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_client::{Claim, Client, Options};
 use portwarden_runner::backups::{restored, same_holdings};
 use portwarden_runner::cli::binary;
-use portwarden_runner::cluster::Cluster;
+use portwarden_runner::cluster::{Cluster, client_runtime};
 use portwarden_runner::json::assert_unique;
 use portwarden_runner::load::{Load, failed_calls, under_load_of};
 use portwarden_runner::releases::{RELEASES, baseline, prepare_for_data, tar, unpack};
 use portwarden_runner::spawned::{Spawned, free_ports, server};
 use portwarden_runner::wait::wait_for;
-use portwarden_runner::worker::{get, wait_until_bound};
+use portwarden_runner::worker::{get, run_server, wait_until_bound, worker_here};
 use portwarden_table::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use serde_json::Value;
 
@@ -120,8 +123,7 @@ fn restart_all(cluster: &mut Cluster, program: &Path) {
             (cluster.metric(at, "portwarden_snapshots_installed_total") >= Some(1.0)).then_some(())
         });
         for leader in [at, last].into_iter().dedup() {
-            let id = cluster.nodes[leader].id.to_string();
-            cluster.cli(&["member", "transfer-leader", &id]).ok();
+            make_leader(cluster, leader);
             wait_until_compared(cluster);
         }
     }
@@ -211,6 +213,85 @@ impl Holders {
         assert_eq!(self.keeper.terminate(), 0, "{}", self.keeper.stderr());
         cluster.cli(&["lease", "revoke", &self.lease]).ok();
     }
+}
+
+/// The baseline has no `Reconcile`. So a call needs the new version on the node that receives it,
+/// and on the leader. Any other call asks for an upgrade, and changes nothing.
+#[test]
+#[ignore = "needs the baseline: scripts/upgrade-test"]
+fn baseline_refuses_reconcile_and_keeps_its_servers() {
+    let (old, new) = (&*baseline(), Path::new(binary()));
+    let (first_new, second_new, still_old) = (0, 1, 2);
+    let mut cluster = Cluster::prepare(3);
+    for (at, program) in [new, new, old].into_iter().enumerate() {
+        start(&mut cluster, at, program);
+    }
+    cluster.wait_until_healthy();
+    make_leader(&cluster, first_new);
+    worker_here(&cluster, 8);
+
+    let runtime = client_runtime();
+    let endpoints = cluster.nodes.iter().map(|node| node.client()).collect_vec();
+    let reconcile = |at: usize, count, version| {
+        let options = Options {
+            timeout: Duration::from_secs(3),
+            refresh_members_every: Duration::MAX,
+            ..Options::default()
+        };
+        runtime.block_on(async {
+            let client = Client::connect(vec![endpoints[at].clone()], options)?;
+            client.reconcile("llm", count, version, Claim::for_service().port("http")).await
+        })
+    };
+
+    let mut runs = BTreeMap::new();
+    wait_for("two ready servers", || {
+        let service = reconcile(second_new, 2, "v1").ok()?;
+        for grant in service.to_start {
+            let flags = ["--grant", &grant.token.to_string()];
+            let start = || run_server(&cluster, &grant.name, &flags);
+            runs.entry(grant.token).or_insert_with(start);
+        }
+        service.progress?.complete.then_some(())
+    });
+    let list_servers = |cluster: &Cluster| {
+        let fields = |held: &Value| ["uid", "token", "state"].map(|field| held[field].clone());
+        cluster.list().iter().map(fields).collect_vec()
+    };
+    let servers = list_servers(&cluster);
+
+    // Each of these calls would stop a server if it took effect.
+    for (leader, called) in [(first_new, still_old), (still_old, still_old), (still_old, first_new)]
+    {
+        make_leader(&cluster, leader);
+        wait_for("the advice to upgrade", || {
+            let error = reconcile(called, 1, "v2").expect_err("an old node takes part");
+            error.to_string().contains("upgrade all nodes").then_some(())
+        });
+        assert_eq!(list_servers(&cluster), servers);
+    }
+
+    // A leader that has seen no earlier call finds the servers in the table.
+    make_leader(&cluster, second_new);
+    let service = wait_for("a response", || reconcile(first_new, 2, "v1").ok());
+    assert_eq!((service.to_start.len(), service.servers.len()), (0, 2));
+
+    for at in [first_new, second_new] {
+        assert_eq!(cluster.terminate(at), Some(0), "{}", cluster.log(at));
+        start(&mut cluster, at, old);
+        cluster.wait_until_healthy();
+    }
+    assert_eq!(list_servers(&cluster), servers);
+    runs.values_mut().for_each(Spawned::assert_running);
+
+    // The baseline can also end them.
+    let mut stop = start_cli(&cluster, old, &["stop", "--prefix", "llm-", "--yes"]);
+    assert_eq!(stop.ended(), 0, "{}", stop.stderr());
+    wait_for("the end of the servers", || cluster.list().is_empty().then_some(()));
+}
+
+fn make_leader(cluster: &Cluster, at: usize) {
+    cluster.cli(&["member", "transfer-leader", &cluster.nodes[at].id.to_string()]).ok();
 }
 
 /// Nodes of both versions bootstrap a cluster together, at the feature level that all support. Once

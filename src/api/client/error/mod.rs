@@ -279,8 +279,8 @@ pub(crate) fn classify(status: Status) -> AttemptError {
 }
 
 const NOT_SERVED: &str = "the server does not implement this method; check that the endpoint is \
-                          the `serve --listen` address of a node, and that no node is older \
-                          than this client";
+                          the `serve --listen` address of a node, and upgrade all nodes that \
+                          are older than this client";
 
 #[cfg(test)]
 mod tests {
