@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
+use tower::util::MapRequestLayer;
 
 use crate::samples;
 
@@ -94,6 +96,8 @@ struct Node {
     view: TableView,
     recorder: Arc<Recorder>,
     network: PeerNetwork,
+    /// The number of calls that other nodes have begun. A stream is one call.
+    calls: Arc<AtomicUsize>,
     stop: tokio::sync::oneshot::Sender<()>,
     server: JoinHandle<()>,
 }
@@ -126,7 +130,13 @@ impl Node {
             log.clone(),
         );
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
-        let serve = peer_transport().add_service(service);
+        let calls = Arc::<AtomicUsize>::default();
+        let counter = calls.clone();
+        let count_call = MapRequestLayer::new(move |request| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            request
+        });
+        let serve = peer_transport().layer(count_call).add_service(service);
         let (stop, stopped) = tokio::sync::oneshot::channel();
         let server = tokio::spawn(async move {
             let stopped = async { stopped.await.unwrap_or_default() };
@@ -141,7 +151,7 @@ impl Node {
         network.follow(raft.metrics(), view.clone());
         assert!(cell.set(raft.clone()));
         let incarnation = dir.incarnation().to_string();
-        Node { id, incarnation, address, dir, raft, view, recorder, network, stop, server }
+        Node { id, incarnation, address, dir, raft, view, recorder, network, calls, stop, server }
     }
 
     /// Stops the node. When this returns, none of its tasks run any more. Returns its address for a
@@ -583,6 +593,33 @@ impl Gate {
     }
 }
 
+/// Sends a heartbeat with this vote, and returns the response.
+async fn send_heartbeat(client: &mut PeerClient, vote: Vote) -> Appended {
+    let request =
+        AppendEntriesRequest { vote, prev_log_id: None, entries: vec![], leader_commit: None };
+    client.append_entries(request, RPCOption::new(TIMEOUT)).await.unwrap()
+}
+
+/// A follower checks the identity of the leader only at the start of a stream.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn heartbeats_without_a_pause_still_open_new_streams() {
+    let cluster = cluster(1, 50_000).await;
+    let leader = &cluster.nodes[write(&cluster.nodes, &[samples::register("w1", 0)]).await];
+    let vote = leader.raft.metrics().borrow_watched().vote;
+
+    // This node is no member, so only the test calls it.
+    let dir = tempfile::tempdir().unwrap();
+    let follower = Node::start(dir.path(), 2, listen().await, 50_000).await;
+    let mut client = leader.network.clone().new_heartbeat_client(2, &member(&follower)).await;
+
+    let heartbeats = async {
+        while follower.calls.load(Ordering::Relaxed) < 2 {
+            assert!(send_heartbeat(&mut client, vote).await.is_ok());
+        }
+    };
+    tokio::time::timeout(TIMEOUT, heartbeats).await.expect("all heartbeats used one stream");
+}
+
 /// Heartbeats share a stream, on which only the order relates a response to its request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn response_to_an_abandoned_heartbeat_does_not_count_for_the_next() {
@@ -595,20 +632,15 @@ async fn response_to_an_abandoned_heartbeat_does_not_count_for_the_next() {
     let gate = Gate::before(follower).await;
     let member = Member { peer: gate.address.to_string(), ..Member::default() };
     let mut client = leader.network.clone().new_heartbeat_client(follower.id, &member).await;
-    let mut heartbeat = async |vote| {
-        let request =
-            AppendEntriesRequest { vote, prev_log_id: None, entries: vec![], leader_commit: None };
-        client.append_entries(request, RPCOption::new(TIMEOUT)).await.unwrap()
-    };
     let current = leader.raft.metrics().borrow_watched().vote;
-    assert!(heartbeat(current).await.is_ok());
+    assert!(send_heartbeat(&mut client, current).await.is_ok());
 
     gate.passes_responses.send_replace(false);
-    assert!(heartbeat(current).now_or_never().is_none());
+    assert!(send_heartbeat(&mut client, current).now_or_never().is_none());
     gate.passes_responses.send_replace(true);
 
     let outdated = Vote::new_committed(current.leader_id.term - 1, leader.id);
-    let response = heartbeat(outdated).await;
+    let response = send_heartbeat(&mut client, outdated).await;
     assert!(matches!(response, Err(AppendError::HigherVote(_))), "{response:?}");
 }
 

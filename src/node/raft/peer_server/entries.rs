@@ -34,7 +34,8 @@ pub(super) async fn wait_for_removal(network: PeerNetwork, member: NodeId) {
 /// still alive.
 pub(super) struct LeaderStream {
     pub network: PeerNetwork,
-    /// The leader has ended the stream normally. A leader of 0.8.0 does so after each heartbeat.
+    /// The leader has ended the stream normally. Streams of heartbeats are short, so this is
+    /// frequent.
     pub ended_normally: Arc<AtomicBool>,
 }
 

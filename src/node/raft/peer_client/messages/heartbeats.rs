@@ -1,13 +1,16 @@
-//! Sends the heartbeats for one member on one append stream.
+//! Lets consecutive heartbeats for one member share an append stream.
 //!
 //! Each read round sends a heartbeat to each follower, and a new HTTP/2 stream would cost more than
-//! the message itself. So the stream stays open between heartbeats.
+//! the message itself. So a stream stays open for the next heartbeat, under two rules:
 //!
-//! A response must never count for a later heartbeat, or a deposed leader could answer a read. So a
-//! heartbeat owns the stream while it waits, and returns it only after the member has accepted that
-//! heartbeat. After an error, a timeout or a cancellation, the next heartbeat opens a new stream.
+//! - A response must never count for a later heartbeat, or a deposed leader could answer a read. So
+//!   a heartbeat owns the stream while it waits, and returns it only if the member has accepted that
+//!   heartbeat. After an error, a timeout or a cancellation, the next heartbeat opens a new stream.
+//! - A member checks the identity of the sender only at the start of a stream. That check stops a
+//!   leader which another process has replaced. So a stream is only used for [`STREAM_TTL`].
 
 use std::sync::Mutex;
+use std::time::Duration;
 
 use futures::{StreamExt as _, TryFutureExt as _, stream};
 use openraft::RPCTypes;
@@ -15,12 +18,17 @@ use openraft::raft::AppendEntriesRequest;
 use portwarden_proto::peer as proto;
 use portwarden_util::guard;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Streaming};
 
 use super::{PeerClient, wire_append};
+use crate::config::HEARTBEAT_INTERVAL;
 use crate::peer_client::{APPEND_TIMEOUT, AppendReply, CONNECT_TIMEOUT, Rejected};
 use crate::types::TypeConfig;
+
+/// How long a stream takes new heartbeats. A busy leader is checked as often as an idle one.
+const STREAM_TTL: Duration = HEARTBEAT_INTERVAL;
 
 type Heartbeat = AppendEntriesRequest<TypeConfig>;
 
@@ -33,6 +41,7 @@ pub(super) struct Heartbeats {
 #[derive(Debug)]
 struct OpenStream {
     address: String,
+    opened_at: Instant,
     requests: mpsc::Sender<proto::AppendRequest>,
     responses: Streaming<proto::AppendResponse>,
 }
@@ -52,9 +61,7 @@ impl Heartbeats {
     }
 
     async fn exchange(&self, client: &PeerClient, heartbeat: &Heartbeat) -> AppendReply {
-        let idle = guard(&self.idle).take();
-        let mut stream = if let Some(stream) = idle
-            && stream.address == client.address()
+        let mut stream = if let Some(stream) = self.take_idle(&client.address())
             && stream.requests.try_send(wire_append(None, heartbeat)).is_ok()
         {
             stream
@@ -76,6 +83,16 @@ impl Heartbeats {
         }
         Ok(result)
     }
+
+    /// Takes the idle stream if it can be used for this address, and otherwise closes it.
+    fn take_idle(&self, address: &str) -> Option<OpenStream> {
+        let stream = guard(&self.idle).take()?;
+        if stream.address == address && stream.opened_at.elapsed() < STREAM_TTL {
+            return Some(stream);
+        }
+        tokio::spawn(stream.close());
+        None
+    }
 }
 
 impl OpenStream {
@@ -83,10 +100,17 @@ impl OpenStream {
         let first = wire_append(client.header(), heartbeat);
         let (requests, later) = mpsc::channel(1);
 
-        let address = client.address();
+        let (address, opened_at) = (client.address(), Instant::now());
         let mut peer = client.rpc()?;
         let call = peer.append(stream::iter([first]).chain(ReceiverStream::new(later)));
         let responses = client.within(RPCTypes::AppendEntries, CONNECT_TIMEOUT, call).await?;
-        Ok(OpenStream { address, requests, responses })
+        Ok(OpenStream { address, opened_at, requests, responses })
+    }
+
+    /// Ends the stream normally. Dropping it would reset it, and the member would then suspect that
+    /// the leader has died.
+    async fn close(mut self) {
+        drop(self.requests);
+        let _ = timeout(APPEND_TIMEOUT, self.responses.message()).await;
     }
 }
