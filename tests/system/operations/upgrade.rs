@@ -22,7 +22,7 @@ use portwarden_runner::load::{Load, failed_calls, under_load_of};
 use portwarden_runner::releases::{RELEASES, baseline, prepare_for_data, tar, unpack};
 use portwarden_runner::spawned::{Spawned, free_ports, server};
 use portwarden_runner::wait::wait_for;
-use portwarden_runner::worker::{get, run_server, wait_until_bound, worker_here};
+use portwarden_runner::worker::{get, wait_until_bound, worker_here};
 use portwarden_table::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use serde_json::Value;
 
@@ -248,8 +248,10 @@ fn baseline_refuses_reconcile_and_keeps_its_servers() {
     wait_for("two ready servers", || {
         let service = reconcile(second_new, 2, "v1").ok()?;
         for grant in service.to_start {
-            let flags = ["--grant", &grant.token.to_string()];
-            let start = || run_server(&cluster, &grant.name, &flags);
+            let (token, server) = (grant.token.to_string(), server());
+            let mut run = vec!["run", &grant.name, "--grant", &token, "--"];
+            run.extend(server.iter().map(String::as_str));
+            let start = || Spawned::cli(&cluster, &run);
             runs.entry(grant.token).or_insert_with(start);
         }
         service.progress?.complete.then_some(())
