@@ -13,14 +13,16 @@ use super::install_torchrun;
 const PAGE: &str = include_str!("../../../docs/guides/several-machines.md");
 const GANG: &str = "--nodes 2 --gpus 2";
 
-/// Records its start and its SIGTERM, and runs until the file `exit-RANK` has its exit code.
+/// Records its start and its SIGTERM, and runs until the file `exit-RANK` has its exit code. On
+/// NFS, appends need the lock, and opening the directory reveals a new file.
 const RANK: &str = r#"
-trap 'echo "saved $NODE_RANK" >>events; exit 3' TERM
+record() { flock events sh -c "echo $1 $NODE_RANK >>events"; }
+trap 'record saved; exit 3' TERM
 trap 'echo interrupted; exit 130' INT
 echo $PPID >run-$NODE_RANK
 echo "on $(cat /etc/machine-id) with $MASTER_ADDR:$MASTER_PORT over $GLOO_SOCKET_IFNAME"
-echo "started $NODE_RANK" >>events
-until [ -s exit-$NODE_RANK ]; do sleep 0.1; done
+record started
+until : <.; [ -s exit-$NODE_RANK ]; do sleep 0.1; done
 exit $(cat exit-$NODE_RANK)
 "#;
 
