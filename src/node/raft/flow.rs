@@ -114,6 +114,10 @@ impl Flow {
         !guard(&self.0).sent.is_empty()
     }
 
+    pub fn has_entries_in_flight(&self) -> bool {
+        guard(&self.0).sent.iter().any(|sent| sent.has_entries)
+    }
+
     /// Records that the next response has arrived, and returns its request. `None`: no request was
     /// waiting for one.
     pub fn on_response(&self) -> Option<Sent> {

@@ -153,6 +153,8 @@ pub struct PeerNetwork {
     relocated: Arc<Mutex<BTreeMap<NodeId, Relocation>>>,
     /// The last acknowledgement that each member has sent to this node.
     acknowledged: Arc<Mutex<BTreeMap<NodeId, Progress>>>,
+    /// See [`PeerNetwork::losing_entries`].
+    losing_entries: Arc<Mutex<BTreeSet<NodeId>>>,
     links: Arc<Links>,
     attempts: Arc<Attempts>,
     transfers: Arc<Transfers>,
@@ -181,6 +183,7 @@ impl PeerNetwork {
             failing: Arc::default(),
             relocated: Arc::default(),
             acknowledged: Arc::default(),
+            losing_entries: Arc::default(),
             links: Arc::default(),
             attempts: Arc::default(),
             transfers: Arc::default(),
@@ -333,8 +336,21 @@ impl PeerNetwork {
     fn note_acknowledged(&self, member: NodeId, term: u64, entry: &LogId) {
         let at = Progress { term, leader: self.identities.local.node_id, entry: position(entry) };
         let mut acknowledged = guard(&self.acknowledged);
-        let highest = acknowledged.entry(member).or_insert(at);
-        *highest = at.max(*highest);
+        if acknowledged.get(&member).is_none_or(|highest| at > *highest) {
+            acknowledged.insert(member, at);
+            guard(&self.losing_entries).remove(&member);
+        }
+    }
+
+    /// The members whose connection broke with entries in flight, and which have acknowledged no
+    /// further entry since. A link that drops large packets looks like this, and a slow disk does
+    /// not.
+    pub fn losing_entries(&self) -> BTreeSet<NodeId> {
+        guard(&self.losing_entries).clone()
+    }
+
+    fn note_lost_entries(&self, member: NodeId) {
+        guard(&self.losing_entries).insert(member);
     }
 
     /// The node that last sent entries or a heartbeat to this node, as only a leader does, and

@@ -283,7 +283,12 @@ impl AppendResponses<'_> {
                 // openraft may have new entries since the last response. It would treat an error as
                 // the response to those. If the peer is gone, the next request fails.
                 Ok(Err(_)) if !self.flow.is_due() => return None,
-                Ok(Err(status)) => return Some(Err(client.rejected(&status))),
+                Ok(Err(status)) => {
+                    if self.flow.has_entries_in_flight() {
+                        client.network.note_lost_entries(client.target);
+                    }
+                    return Some(Err(client.rejected(&status)));
+                }
                 // The response was due during the whole time.
                 Err(_) if due => {
                     let error = client.timed_out(RPCTypes::AppendEntries, APPEND_TIMEOUT);

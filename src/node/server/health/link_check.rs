@@ -13,6 +13,10 @@
 //! For example, a firewall drops the inbound connections of leader 1. After 3 s, nodes 2 and 3 both
 //! report that they cannot call node 1. They are connected to each other, so node 1 transfers its
 //! leadership to one of them.
+//!
+//! A leader is also not connected to a voter that loses its log entries, although the small probes
+//! pass. With five voters, one follower could otherwise prevent each election: that follower
+//! has the longest log, so no other can win, and it starts no election while it gets heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -56,9 +60,10 @@ pub(crate) async fn run(replica: Arc<Replica>, assessor: Arc<Assessor>, processo
         suspend_without_responses(&replica, &view, &reports);
         // The transfer needs two consecutive rounds, because the reports about a restarted node are
         // outdated in the first.
-        match better_connected_successor(&assessor, &view, &reports) {
+        let losing_entries = replica.network.losing_entries();
+        match better_connected_successor(&assessor, &view, &reports, &losing_entries) {
             Some(successor) if had_successor => {
-                warn!(successor, "a majority cannot call this leader; transferring leadership");
+                warn!(successor, "this leader lacks links to a majority; transferring leadership");
                 transfer::hand_over_to(&replica, successor).await;
                 had_successor = false;
             }
@@ -103,10 +108,13 @@ fn better_connected_successor(
     assessor: &Assessor,
     view: &MembershipView,
     reports: &Reports,
+    losing_entries: &BTreeSet<NodeId>,
 ) -> Option<NodeId> {
-    let has_majority = |id: &NodeId| view.is_majority(|other| reports.are_connected(*id, other));
-    if view.leads().is_err() || has_majority(&view.metrics.id) {
+    let follows = |id| reports.are_connected(view.metrics.id, id) && !losing_entries.contains(&id);
+    if view.leads().is_err() || view.is_majority(follows) {
         return None;
     }
+
+    let has_majority = |id: &NodeId| view.is_majority(|other| reports.are_connected(*id, other));
     assessor.roster(view).successors().into_iter().find(has_majority)
 }
