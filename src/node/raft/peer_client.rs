@@ -7,8 +7,8 @@
 //!
 //! Raft's log entries use one long stream to each follower. The requests go out as openraft
 //! produces them, and the responses arrive in the same order. [`super::flow`] decides when openraft
-//! is asked for the next request. Heartbeats use short streams of their own. A snapshot is read from its
-//! file in chunks while it is sent.
+//! is asked for the next request. Heartbeats use short streams of their own. A snapshot is read
+//! from its file in chunks while it is sent.
 //!
 //! Errors:
 //!

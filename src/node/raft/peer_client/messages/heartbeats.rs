@@ -4,8 +4,8 @@
 //! the message itself. So a stream stays open for the next heartbeat, under two rules:
 //!
 //! - A response must never count for a later heartbeat, or a deposed leader could answer a read. So
-//!   a heartbeat owns the stream while it waits, and returns it only if the member has accepted that
-//!   heartbeat. After an error, a timeout or a cancellation, the next heartbeat opens a new stream.
+//!   a heartbeat owns the stream while it waits, and returns it only after a successful response.
+//!   After an error, a timeout or a cancellation, the next heartbeat opens a new stream.
 //! - A member checks the identity of the sender only at the start of a stream. That check stops a
 //!   leader which another process has replaced. So a stream is only used for [`STREAM_TTL`].
 
