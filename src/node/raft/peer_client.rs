@@ -343,14 +343,10 @@ impl PeerNetwork {
     }
 
     /// The members whose connection broke with entries in flight, and which have acknowledged no
-    /// further entry since. A link that drops large packets looks like this, and a slow disk does
-    /// not.
+    /// further entry since. A link that drops large packets stays in this state, while a slow disk
+    /// breaks no connection. A snapshot for the member, or another leader, also ends the state.
     pub fn losing_entries(&self) -> BTreeSet<NodeId> {
         guard(&self.losing_entries).clone()
-    }
-
-    fn note_lost_entries(&self, member: NodeId) {
-        guard(&self.losing_entries).insert(member);
     }
 
     /// The node that last sent entries or a heartbeat to this node, as only a leader does, and
@@ -369,6 +365,7 @@ impl PeerNetwork {
         self.election_pause.note_leader(by);
         // Another node is the leader now, so this node no longer replicates its log.
         guard(&self.failing).clear();
+        guard(&self.losing_entries).clear();
     }
 
     /// From now on, a member that lacks an entry before `index` gets a snapshot in place of the log

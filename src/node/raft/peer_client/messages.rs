@@ -210,6 +210,13 @@ impl PeerClient {
         }
         self.network.append_accepted(self.target);
     }
+
+    /// Records the loss of the entries in flight, unless the peer is down or has refused them.
+    fn note_broken_stream(&self, flow: &Flow, why: &Rejected) {
+        if flow.has_entries_in_flight() && !matches!(why, Rejected::Unreachable(_)) {
+            guard(&self.network.losing_entries).insert(self.target);
+        }
+    }
 }
 
 fn wire_append(
@@ -284,10 +291,9 @@ impl AppendResponses<'_> {
                 // the response to those. If the peer is gone, the next request fails.
                 Ok(Err(_)) if !self.flow.is_due() => return None,
                 Ok(Err(status)) => {
-                    if self.flow.has_entries_in_flight() {
-                        client.network.note_lost_entries(client.target);
-                    }
-                    return Some(Err(client.rejected(&status)));
+                    let why = client.rejected(&status);
+                    client.note_broken_stream(&self.flow, &why);
+                    return Some(Err(why));
                 }
                 // The response was due during the whole time.
                 Err(_) if due => {
@@ -346,7 +352,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 client.within(RPCTypes::AppendEntries, limit, peer.append(requests)).await
             };
             let address = client.address();
-            let answers = opened.await.inspect_err(failed)?;
+            let answers = opened.await.inspect_err(|why| {
+                client.note_broken_stream(&flow, why);
+                failed(why);
+            })?;
 
             let answers = AppendResponses { client, address, term, answers, flow };
             let answers = stream::unfold(Some(answers), move |state| async move {
@@ -400,6 +409,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         };
         let mut peer = self.rpc()?;
         let _transfer = self.network.transfers.begin(self.target);
+        guard(&self.network.losing_entries).remove(&self.target);
 
         let (parts, outgoing) = mpsc::channel(SNAPSHOT_CHUNKS_AHEAD);
         let progress = Arc::new(AtomicU64::new(0));

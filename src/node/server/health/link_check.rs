@@ -15,8 +15,8 @@
 //! leadership to one of them.
 //!
 //! A leader is also not connected to a voter that loses its log entries, although the small probes
-//! pass. With five voters, one follower could otherwise prevent each election: that follower
-//! has the longest log, so no other can win, and it starts no election while it gets heartbeats.
+//! pass. With five voters, one follower could otherwise prevent each election. That follower has
+//! the longest log, so no other can win, and it starts no election while it gets heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -116,5 +116,6 @@ fn better_connected_successor(
     }
 
     let has_majority = |id: &NodeId| view.is_majority(|other| reports.are_connected(*id, other));
-    assessor.roster(view).successors().into_iter().find(has_majority)
+    let successors = assessor.roster(view).successors();
+    successors.into_iter().filter(|id| !losing_entries.contains(id)).find(has_majority)
 }
