@@ -18,6 +18,7 @@ use openraft::network::{RPCOption, RaftNetworkFactory as _, v2::RaftNetworkV2 as
 use openraft::raft::{AppendEntriesRequest, AppendError};
 use portwarden_proto::peer as proto;
 use portwarden_raft::*;
+use portwarden_runner::spawned::free_ports;
 use portwarden_storage::DataDir;
 use portwarden_table::{self as table, Applied, Command, Event, digest};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -180,8 +181,9 @@ impl Node {
     }
 }
 
+/// The port is not an ephemeral one, so no other test takes it while its node restarts.
 async fn listen() -> TcpListener {
-    TcpListener::bind("127.0.0.1:0").await.unwrap()
+    TcpListener::bind(("127.0.0.1", free_ports(1))).await.unwrap()
 }
 
 fn member(node: &Node) -> Member {
