@@ -19,6 +19,7 @@ use openraft::raft::{AppendEntriesRequest, AppendError};
 use portwarden_proto::peer as proto;
 use portwarden_raft::*;
 use portwarden_runner::spawned::free_ports;
+use portwarden_runner::wait::wait_for;
 use portwarden_storage::DataDir;
 use portwarden_table::{self as table, Applied, Command, Event, digest};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -186,6 +187,14 @@ async fn listen() -> TcpListener {
     TcpListener::bind(("127.0.0.1", free_ports(1))).await.unwrap()
 }
 
+/// Listens at the address of a stopped node. A process that a parallel test is starting can still
+/// hold a copy of the old socket.
+fn listen_again(address: SocketAddr) -> TcpListener {
+    let listener = wait_for("the port", || std::net::TcpListener::bind(address).ok());
+    listener.set_nonblocking(true).unwrap();
+    TcpListener::from_std(listener).unwrap()
+}
+
 fn member(node: &Node) -> Member {
     let (peer, client) = (node.address.to_string(), format!("client of {}", node.address));
     let incarnation = node.incarnation.clone();
@@ -268,7 +277,7 @@ async fn restarted_follower_catches_up() {
     let node = nodes.remove(away);
     let (id, address) = (node.id, node.stop().await);
     let first = write(&nodes, &[samples::register("w8", 0), samples::register("w9", 0)]).await;
-    let listener = TcpListener::bind(address).await.unwrap();
+    let listener = listen_again(address);
     nodes.push(Node::start(dirs[away].path(), id, listener, 50_000).await);
     for node in &nodes {
         node.caught_up(&nodes[first]).await;
@@ -296,7 +305,7 @@ async fn full_restart_keeps_the_table() {
         addresses.push((node.id, node.stop().await));
     }
     for ((id, address), dir) in addresses.into_iter().zip(&dirs) {
-        let listener = TcpListener::bind(address).await.unwrap();
+        let listener = listen_again(address);
         nodes.push(Node::start(dir.path(), id, listener, 5).await);
     }
     for node in &nodes {
@@ -334,7 +343,7 @@ async fn new_member_receives_a_snapshot() {
     // The snapshot survives a restart.
     let expected = two.digest();
     let address = two.stop().await;
-    let two = Node::start(dir.path(), 2, TcpListener::bind(address).await.unwrap(), 10).await;
+    let two = Node::start(dir.path(), 2, listen_again(address), 10).await;
     two.caught_up(one).await;
     assert_eq!(two.digest(), expected);
 }
@@ -447,7 +456,7 @@ async fn node_with_a_lost_disk_is_refused() {
     let node = nodes.remove(away);
     let (id, address) = (node.id, node.stop().await);
     let empty = tempfile::tempdir().unwrap();
-    let listener = TcpListener::bind(address).await.unwrap();
+    let listener = listen_again(address);
     let wiped = Node::start(empty.path(), id, listener, 50_000).await;
     let mut refusals = wiped.network.refusals();
     let refused = refusals.wait_for(Option::is_some);
