@@ -36,7 +36,7 @@ if "--headless" in sys.argv:
         time.sleep(0.1)
     signal.pause()
 socket.create_server(master).accept()
-open("health", "w")
+open("health_generate", "w")
 address = os.environ["VLLM_HOST_IP"], int(flag("--port"))
 http.server.socketserver.TCPServer(address, http.server.SimpleHTTPRequestHandler).serve_forever()
 "#;
