@@ -375,7 +375,9 @@ fn leader_with_hanging_disk_transfers_leadership() {
         let leads = |at: usize| test.cluster.metric(at, "portwarden_is_leader") == Some(1.0);
         wait_for("another node to lead", || (0..3).find(|at| *at != leader && leads(*at)));
         test.wait_for_acknowledged(&records, 10);
-        assert!(test.cluster.log(leader).contains("the disk accepts no log entries"));
+        wait_for("the node to log that its disk hangs", || {
+            test.cluster.log(leader).contains("the disk accepts no log entries").then_some(())
+        });
         // The node still responds to every request, so only `status` shows that the cluster has
         // lost a replica.
         let id = test.cluster.nodes[leader].id;
