@@ -394,6 +394,7 @@ fn leader_with_hanging_disk_transfers_leadership() {
     });
     test.check(&records);
     assert_eq!(records.unknown.load(Ordering::Acquire), 0);
+    assert_eq!(test.cluster.log(leader).matches("transferring leadership").count(), 1);
 }
 
 /// The follower responds to each request, but its disk is slower than the writes. Without a

@@ -32,7 +32,7 @@ const SLOW_SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(20);
 /// election at once, but does not delay faster ones, because nothing has tested its disk.
 pub(crate) async fn hand_over(replica: &Replica, assessor: &Assessor) {
     let view = MembershipView::of(replica);
-    if view.leads().is_err() {
+    if view.leads().is_err() || replica.has_unreported_term() {
         return;
     }
 

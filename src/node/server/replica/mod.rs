@@ -223,8 +223,17 @@ impl Replica {
         })
     }
 
-    /// Returns a new leader that Raft's metrics do not show. Raft waits until its vote in the
-    /// election is on disk, so a node whose disk hangs would otherwise keep its old leader.
+    /// Returns whether this node has a vote of a later term than Raft's metrics show. Raft waits
+    /// until that vote is on disk. So while the disk hangs, the metrics name the old leader, which
+    /// can be this node.
+    pub fn has_unreported_term(&self) -> bool {
+        let reported = self.raft.metrics().borrow_watched().vote.leader_id.term;
+        let latest = self.data.log().ok().and_then(|log| log.vote());
+        latest.is_some_and(|vote| vote.term > reported)
+    }
+
+    /// Returns the leader of an [unreported term](Self::has_unreported_term), if it has contacted
+    /// this node recently.
     pub fn unreported_leader(&self) -> Option<NodeId> {
         let (sender, at) = self.network.last_led()?;
         if at.elapsed() >= LEADER_LEASE {
@@ -232,10 +241,7 @@ impl Replica {
         }
 
         let reported = self.raft.metrics().borrow_watched().vote.leader_id;
-        if reported.node_id == sender {
-            return None;
-        }
-        (self.data.log().ok()?.vote()?.term > reported.term).then_some(sender)
+        (reported.node_id != sender && self.has_unreported_term()).then_some(sender)
     }
 
     fn why_no_leader(&self) -> String {

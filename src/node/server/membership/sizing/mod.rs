@@ -48,7 +48,7 @@ pub(crate) async fn run(membership: Arc<Membership>) {
         sleep(if begins { INITIAL_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
 
         let view = membership.view();
-        if view.leads().is_err() || replica.unreported_leader().is_some() {
+        if view.leads().is_err() || replica.has_unreported_term() {
             failures = Failures::default();
             blocked_voters.set(0.0);
             replacements.report(Reported::default());
