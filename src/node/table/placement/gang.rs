@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use itertools::Itertools as _;
-use portwarden_planted::{self as planted, Bug};
 use smallvec::SmallVec;
 
 use super::budget::{Budget, WORKER_STEPS};
@@ -107,7 +106,6 @@ impl Plan {
                     }
                     plan.fits.push((i, fit));
                 }
-                Err(_) if placed > 0 && planted::is(Bug::GangInPart) => break,
                 Err(refusal) if placed == 0 || is_uniform(claims) => {
                     return Err(Box::new((i, refusal)));
                 }

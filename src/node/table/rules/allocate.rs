@@ -52,7 +52,12 @@ impl Change<'_> {
             change.check_request(claims, known, &to)
         })?;
 
-        let decision = match self.place(claims, &to)? {
+        let placed = self.place(claims, &to);
+        if planted::is(Bug::GangInPart) && placed.is_err() && claims.len() > 1 {
+            return self.allocate(&claims[..1], confirm_within, known, options);
+        }
+
+        let decision = match placed? {
             Placed::InVacancies(places) => {
                 to.fills_vacancies = true;
                 Decision::from_places(places)
