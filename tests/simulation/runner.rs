@@ -161,8 +161,8 @@ pub fn run_in_process(args: &Args, seed: u64, planted: Option<&str>) -> Result<S
     let log = args.log.as_ref().map_or(String::new(), |log| format!(" --log {log}{unseen}"));
     let arguments =
         format!("--one {seed} --seconds {} --keep {}{log}", args.seconds, keep.display());
-    let program = std::env::current_exe().map_err(|error| error.to_string())?;
-    let ran = Command::new(program)
+    // Unlike the path of this program, this link stays valid if Cargo builds it again meanwhile.
+    let ran = Command::new("/proc/self/exe")
         .env(ARGUMENTS, arguments)
         .envs(planted.map(|bug| (CHOSEN, bug)))
         .stdin(Stdio::null())
