@@ -161,7 +161,7 @@ pub fn run_in_process(args: &Args, seed: u64, planted: Option<&str>) -> Result<S
     let log = args.log.as_ref().map_or(String::new(), |log| format!(" --log {log}{unseen}"));
     let arguments =
         format!("--one {seed} --seconds {} --keep {}{log}", args.seconds, keep.display());
-    // Unlike the path of this program, this link stays valid if Cargo builds it again meanwhile.
+    // A rebuild deletes the file of this program, but `/proc/self/exe` can still start it.
     let ran = Command::new("/proc/self/exe")
         .env(ARGUMENTS, arguments)
         .envs(planted.map(|bug| (CHOSEN, bug)))
