@@ -388,8 +388,7 @@ impl Sim {
             |sim| {
                 let pending = sim.reference().allocations_after(None).filter(|held| {
                     let time = held.limit.map(|limit| Duration::from_millis(limit.time.0));
-                    time.is_some_and(|time| time <= SHORT_TIME_MAX)
-                        && held.stop.as_ref().is_none_or(|stop| stop.grace.is_none())
+                    time.is_some_and(|time| time <= SHORT_TIME_MAX) && held.stop_grace().is_none()
                 });
                 Ok(pending.map(|held| format!("{held:?}")).collect())
             },

@@ -209,7 +209,7 @@ fn servers_of<'a>(state: &'a State, identity: &'a str) -> impl Iterator<Item = &
 
 fn serves(held: &Allocation, state: DesiredState) -> bool {
     let version = held.claim.labels.get("portwarden/version").map(ToString::to_string);
-    let has_mark = held.unhealthy.is_some() || held.stop.is_some();
+    let has_mark = held.marks().unhealthy.is_some() || held.marks().stop.is_some();
     held.phase() == Phase::Bound && !has_mark && version == Some(state.version.to_string())
 }
 

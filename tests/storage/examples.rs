@@ -297,7 +297,7 @@ fn with_stops() -> State {
         make::force("b", "stuck"),
     ];
     let state = samples::state_of(&commands);
-    assert_eq!(state.allocations_after(None).filter(|held| held.stop.is_some()).count(), 2);
+    assert_eq!(state.allocations_after(None).filter(|held| held.marks().stop.is_some()).count(), 2);
     state
 }
 
@@ -402,7 +402,7 @@ fn with_time_limits() -> State {
     }
     let held = |state: &State, name| state.allocation(&make::instance(name)).unwrap().clone();
     run(&|state| make::set_notice("long", held(state, "long").token, "idle"));
-    assert!(held(&state, "over").stop.as_ref().is_some_and(|stop| stop.grace.is_some()));
+    assert!(held(&state, "over").stop_grace().is_some());
     assert!(held(&state, "short").grant.backfilled);
 
     // The new quota leaves a scan unfinished.

@@ -49,8 +49,7 @@ impl Allocation {
     pub fn ends_like_hold(&self) -> bool {
         let is_limited =
             self.holder.is_none() && is_user_name(&self.granted_by) && self.time_ms > 0;
-        let has_deadline = self.stop.as_ref().is_some_and(|stop| stop.grace_ms > 0);
-        self.is_hold() || is_limited && has_deadline
+        self.is_hold() || is_limited && self.stop_grace().is_some()
     }
 
     pub fn is_handover(&self) -> bool {

@@ -174,7 +174,7 @@ fn follow_rollout(
     let must_go = |server: &&Server| {
         server.is_on_draining_worker() || !memory.calls.is_wanted(&server.held.claim)
     };
-    let has_run = |server: &&Server| has_been_ready(server) && is_managed(server);
+    let has_run = |server: &&Server| server.held.has_been_ready() && is_managed(server);
     let old_servers = roster.servers.iter().filter(must_go).filter(has_run).count();
     let failure = report.obstacles.iter().find(|found| found.kind == ObstacleKind::StartFailed);
     let failure = failure.and_then(|failure| failure.name.clone());
@@ -211,15 +211,11 @@ fn is_up_to_date(server: &Server, version: Option<&Version>) -> bool {
     version.is_some_and(|version| version.matches(&server.held.claim))
 }
 
-fn has_been_ready(server: &Server) -> bool {
-    server.held.is_confirmed() && !server.held.is_starting()
-}
-
 /// Whether a server works, or has worked until its stop, and has to be replaced. The repair of a
 /// service without such a server is no rollout, and so has no budget.
 fn has_old_server_at_work(servers: &[Server], version: Option<&Version>) -> bool {
     servers.iter().any(|server| {
-        let was_healthy = has_been_ready(server) && server.held.unhealthy.is_none();
+        let was_healthy = server.held.has_been_ready() && server.held.failed_check().is_none();
         (server.is_active() || server.is_shutting_down() && was_healthy)
             && (server.is_on_draining_worker() || !is_up_to_date(server, version))
     })

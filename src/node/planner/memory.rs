@@ -183,12 +183,10 @@ impl Memory {
                 self.slots.remove(slot);
             }
         } else if has_failed && std::mem::take(&mut seen.is_start_undecided) {
-            let reason =
-                held.unhealthy.as_ref().map(|mark| mark.reason.clone()).unwrap_or_default();
             let failure = if server.is_dead() {
                 Failure::Ended { exit_code: None, description: "left orphaned processes".into() }
             } else {
-                Failure::Unhealthy(reason)
+                Failure::Unhealthy(held.failed_check().unwrap_or_default().into())
             };
             let took = self.calls.clock - seen.first_seen;
             self.failed_starts.record(held, failure, took, self.calls.now);

@@ -142,14 +142,15 @@ impl Obstacle {
 
     /// Returns `None` unless the server should serve, and does not.
     pub(crate) fn not_serving(server: &Server) -> Option<Obstacle> {
-        let predicate = match (server.status, &server.held.unhealthy) {
+        let predicate = match server.status {
             _ if server.is_dead() => return None,
-            (AllocationStatus::Unreachable, _) => "is unreachable".to_string(),
-            (AllocationStatus::Unknown, _) => "has lost its `run`".to_string(),
-            (AllocationStatus::Unhealthy, Some(mark)) => format!("is unhealthy: {}", mark.reason),
-            (AllocationStatus::Unhealthy, None)
-            | (AllocationStatus::Starting | AllocationStatus::Active, _)
-            | (AllocationStatus::Draining | AllocationStatus::Stopping, _) => return None,
+            AllocationStatus::Unreachable => "is unreachable".to_string(),
+            AllocationStatus::Unknown => "has lost its `run`".to_string(),
+            AllocationStatus::Unhealthy => format!("is unhealthy: {}", server.held.failed_check()?),
+            AllocationStatus::Starting
+            | AllocationStatus::Active
+            | AllocationStatus::Draining
+            | AllocationStatus::Stopping => return None,
         };
         Some(Obstacle::about(ObstacleKind::NotServing, &server.held, &predicate))
     }

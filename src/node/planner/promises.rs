@@ -71,7 +71,9 @@ fn belongs_to(call: &Call, claim: &Claim, sent_by: &Option<Arc<str>>) -> bool {
         && *sent_by == call.caller.as_ref().map(|caller| caller.name.clone())
 }
 
+#[expect(clippy::disallowed_methods, reason = "a checker must not rely on the planner's inputs")]
 fn works(held: &Allocation) -> bool {
-    let has_mark = held.unhealthy.is_some() || held.stop.is_some() || held.draining.is_some();
+    let marks = held.marks();
+    let has_mark = marks.unhealthy.is_some() || marks.stop.is_some() || marks.draining.is_some();
     held.phase() == Phase::Bound && !has_mark && !held.is_out_of_contact()
 }

@@ -158,7 +158,7 @@ pub use values::holder::{Holder, HolderTraits, Runner, SubmittedJob};
 pub use values::horizon::Horizon;
 pub use values::invalid::{Invalid, check_count, check_text};
 pub use values::lifecycle::{
-    Collection, Confirmation, Draining, Lifecycle, Phase, Stop, StopCause, Unhealthy,
+    Collection, Confirmation, Draining, Lifecycle, Marks, Phase, Stop, StopCause, Unhealthy,
 };
 pub use values::liveness::{Handle, Liveness};
 pub use values::names::{

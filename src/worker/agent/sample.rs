@@ -57,8 +57,7 @@ impl Plan {
     /// worker already tells the leader that their processes are gone.
     pub fn of(view: &WorkerView, boot_id: &str) -> Self {
         let handle = |a: &v1::Allocation| {
-            let has_grace = a.stop.as_ref().is_some_and(|stop| stop.grace_ms > 0);
-            let may_be_reclaimed = a.phase() == v1::Phase::Lingering || has_grace;
+            let may_be_reclaimed = a.phase() == v1::Phase::Lingering || a.stop_grace().is_some();
             let liveness = match &a.liveness {
                 Some(liveness) => liveness.clone(),
                 None if may_be_reclaimed => runner_handle(a, boot_id)?,

@@ -66,7 +66,6 @@ impl Deadlines {
     pub fn observe(&self, found: &v1::Allocation) {
         let now = Instant::now();
         let ms = Duration::from_millis;
-        let grace = found.stop.as_ref().map(|stop| stop.grace_ms).filter(|grace| *grace > 0);
         let is_by_cluster = |stop: &v1::Stop| {
             matches!(stop.cause(), Cause::Expired | Cause::Preempted | Cause::Evicted | Cause::Idle)
         };
@@ -74,7 +73,7 @@ impl Deadlines {
             seen.is_stopped_by_cluster |= found.stop.as_ref().is_some_and(is_by_cluster);
             seen.remaining = found.remaining_ms.map(ms);
             seen.limit = seen.remaining.map(|left| (ms(found.time_ms), now + left));
-            seen.grace = seen.grace.or(grace.map(|grace| (ms(grace), now)));
+            seen.grace = seen.grace.or(found.stop_grace().map(|grace| (grace, now)));
             if seen.notice != found.notice && !found.notice.is_empty() {
                 warn!("{}: {}", found.name, found.notice);
             }

@@ -45,11 +45,11 @@ pub fn check(
         }
 
         let Some(old) = earlier.first() else { continue };
-        let stays = after.allocation(old.name()).is_some_and(|old| old.stop.is_none());
+        let stays = after.allocation(old.name()).is_some_and(|old| old.marks().stop.is_none());
         let serves = new.is_confirmed()
-            && new.unhealthy.is_none()
-            && new.draining.is_none()
-            && new.stop.is_none();
+            && new.marks().unhealthy.is_none()
+            && new.marks().draining.is_none()
+            && new.marks().stop.is_none();
         if stays && serves {
             return Err(Violation::new(format!(
                 "slots: {} stays although {} serves",

@@ -18,10 +18,10 @@ use portwarden_server::messages::{held_gpu, labels, stop_message};
 use portwarden_table::{
     Allocation, AllocationStatus, Claim, ClaimExtensions, ClaimList, Counted, Exclusions, Gpu,
     GpuChoice, GpuFilter, GpuLinks, GpuRequest, GpuShare, GpuSpec, Handle, InstanceName, Invalid,
-    LabelKey, LabelValue, Labels, Lease, LeaseId, Liveness, Millis, Phase, Placement, Policy, Pool,
-    Port, PortName, PortRequest, Ports, RangeName, RangeSpec, Refusal, Revision, Selector,
-    SmallList, Source, Specs, State, Token, Uid, Worker, WorkerIdentity, WorkerName, WorkerPatch,
-    WorkerPhase, WorkerSpec, check_count, check_text, limits,
+    LabelKey, LabelValue, Labels, Lease, LeaseId, Liveness, Marks, Millis, Phase, Placement,
+    Policy, Pool, Port, PortName, PortRequest, Ports, RangeName, RangeSpec, Refusal, Revision,
+    Selector, SmallList, Source, Specs, State, Token, Uid, Worker, WorkerIdentity, WorkerName,
+    WorkerPatch, WorkerPhase, WorkerSpec, check_count, check_text, limits,
 };
 use tonic::Status;
 
@@ -623,6 +623,7 @@ pub fn sees_token(caller: &Caller, allocation: &Allocation) -> bool {
     })
 }
 
+#[expect(clippy::disallowed_methods, reason = "the API shows the marks")]
 pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
     let claim = &held.claim;
     let spec = lookup.find_spec(&held.worker);
@@ -632,6 +633,7 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         number: port.number.into(),
     });
 
+    let marks = held.marks();
     let mut shown = v1::Allocation {
         name: claim.name.as_str().into(),
         uid: claim.uid.as_str().into(),
@@ -661,8 +663,8 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         cpus: claim.cpus,
         memory_bytes: claim.memory_bytes,
         program: claim.program.as_deref().unwrap_or_default().into(),
-        stop: stop_or_draining(held),
-        unhealthy: held.unhealthy.as_ref().map(|mark| v1::Unhealthy {
+        stop: stop_or_draining(marks),
+        unhealthy: marks.unhealthy.map(|mark| v1::Unhealthy {
             reason: mark.reason.clone(),
             at_ms: mark.at.0,
             starting: mark.starting,
@@ -705,12 +707,12 @@ pub fn ended_allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocatio
 }
 
 /// The API shows draining as a stop with the cause `UNLISTED`, until the instance is asked to end.
-fn stop_or_draining(held: &Allocation) -> Option<v1::Stop> {
-    if let Some(stop) = &held.stop {
+fn stop_or_draining(marks: Marks) -> Option<v1::Stop> {
+    if let Some(stop) = marks.stop {
         return Some(stop_message(stop));
     }
 
-    let draining = held.draining.as_ref()?;
+    let draining = marks.draining?;
     Some(v1::Stop {
         cause: v1::stop::Cause::Unlisted.into(),
         reason: draining.reason.clone(),

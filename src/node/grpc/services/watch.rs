@@ -74,6 +74,7 @@ fn is_selected(filter: &Filter, event: &Event) -> bool {
 }
 
 /// Converts an event into its message.
+#[expect(clippy::disallowed_methods, reason = "the API shows the marks")]
 pub(crate) fn watch_event(
     event: &Event,
     revision: Revision,
@@ -105,11 +106,11 @@ pub(crate) fn watch_event(
             of(kind, allocation, allocation.lingering_reason().unwrap_or_default().into())
         }
         Event::Draining(allocation) => {
-            let reason = allocation.draining.as_ref().map(|draining| draining.reason.clone());
+            let reason = allocation.marks().draining.map(|draining| draining.reason.clone());
             of(Kind::Stopping, allocation, reason.unwrap_or_default())
         }
         Event::Stopping(allocation) => {
-            let reason = allocation.stop.as_ref().map(|stop| stop.reason.clone());
+            let reason = allocation.marks().stop.map(|stop| stop.reason.clone());
             of(Kind::Stopping, allocation, reason.unwrap_or_default())
         }
         Event::Released { allocation, why } => {

@@ -138,7 +138,7 @@ impl Checker {
 
     fn check_collected(&mut self, ended: &Allocation) {
         let was_awaited = self.awaited.extract_if(.., |new| new.name() == ended.name()).count() > 0;
-        let has_expired = ended.is_uncollected() && ended.stop.is_none();
+        let has_expired = ended.is_uncollected() && ended.marks().stop.is_none();
         if was_awaited && has_expired && self.history_of(ended).is_some_and(|h| !h.may_miss_grants)
         {
             self.violations.push(format!("the successor {} is never started", ended.name()));
@@ -207,8 +207,10 @@ impl<'a> Facts<'a> {
     /// Whether the server gets requests, and responds to them.
     fn serves(self, program: &Program) -> bool {
         let held = self.state.allocation(program.held.name()).expect("its `run` holds it");
-        let is_listed = held.stop.is_none() && held.draining.is_none() && held.lease().is_some();
-        program.serves() && is_listed && held.unhealthy.is_none()
+        let is_listed = held.marks().stop.is_none()
+            && held.marks().draining.is_none()
+            && held.lease().is_some();
+        program.serves() && is_listed && held.marks().unhealthy.is_none()
     }
 
     /// Whether the service can rely on this server after the stop of another one. A server of the

@@ -277,7 +277,7 @@ fn intrude(world: &mut World, replica: &str, slot: usize, caller: &str) {
 fn list(state: &State) -> String {
     let lines = state.allocations_after(None).map(|held| {
         let gpus = held.gpus.iter().map(|gpu| gpu.index).join(",");
-        let stopping = if held.stop.is_some() { ", stopping" } else { "" };
+        let stopping = if held.marks().stop.is_some() { ", stopping" } else { "" };
         format!("{} of {} on {} [{gpus}]{stopping}", held.name(), held.owner, held.worker)
     });
     shorten(&lines.collect_vec().join("\n"))

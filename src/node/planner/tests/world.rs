@@ -184,7 +184,7 @@ impl World {
     pub fn ready(&self) -> usize {
         let is_listed = |name| {
             let held = self.state.allocation(name);
-            held.is_some_and(|held| held.unhealthy.is_none() && !held.status().is_ending())
+            held.is_some_and(|held| held.marks().unhealthy.is_none() && !held.status().is_ending())
         };
         self.programs.iter().filter(|(name, program)| program.serves() && is_listed(*name)).count()
     }
@@ -356,7 +356,7 @@ impl World {
         }
         let (now, fault, load_s) = (self.now, self.fault_of(&held), self.load_s.unwrap_or(LOAD_S));
         let program = self.program(name);
-        if held.stop.is_some() {
+        if held.marks().stop.is_some() {
             if now >= *program.stopped.get_or_insert(now) + STOP_S {
                 self.exit(name, 0);
             }
@@ -379,7 +379,7 @@ impl World {
             (Some(since), Some(Fault::CrashesLater)) if now == since + 10 => self.crash(name, 2),
             (Some(_), _) => {
                 let is_unhealthy = program.check(fault, now);
-                if is_unhealthy != held.unhealthy.is_some() {
+                if is_unhealthy != held.marks().unhealthy.is_some() {
                     self.set_mark(name, is_unhealthy);
                 }
             }

@@ -50,6 +50,7 @@ impl Ended {
 }
 
 /// Returns the record of an allocation. Without `end`, it still exists.
+#[expect(clippy::disallowed_methods, reason = "the API shows the marks")]
 pub fn record_of(
     held: &Allocation,
     worker: Option<&Arc<Worker>>,
@@ -77,7 +78,7 @@ pub fn record_of(
         requested_at_ms: held.grant.at.0.saturating_sub(held.grant.waited.0),
         granted_at_ms: held.grant.at.0,
         end,
-        stop: held.stop.as_deref().map(stop_message),
+        stop: held.marks().stop.map(stop_message),
         gpu_capacity_bytes: shared.map(|gpu| (gpu.index, gpu.capacity_bytes)).collect(),
         array: array.map(ToString::to_string).unwrap_or_default(),
     }

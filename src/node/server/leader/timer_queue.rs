@@ -406,7 +406,7 @@ impl TimerQueue {
                 self.track(allocation);
                 self.track_end(allocation);
             }
-            Event::Stopping(allocation) if grace(allocation).is_some() => {
+            Event::Stopping(allocation) if allocation.stop_grace().is_some() => {
                 self.stop(&TimerKey::Overdue(allocation.name().clone()));
                 self.track_end(allocation);
             }
@@ -589,15 +589,11 @@ fn overdue_timeout(allocation: &Allocation) -> Millis {
     // The lease shows that a holder is alive, and will end the server after its delay.
     let drains = allocation.claim.slot.is_some() && allocation.lease().is_some();
 
-    match grace(allocation) {
+    match allocation.stop_grace() {
         Some(grace) => Millis(grace.0 + OVERDUE_TIMEOUT.0),
         None if drains => DRAIN_TIMEOUT,
         None => OVERDUE_TIMEOUT,
     }
-}
-
-fn grace(allocation: &Allocation) -> Option<Millis> {
-    allocation.stop.as_ref()?.grace
 }
 
 pub(crate) fn millis(span: Duration) -> Millis {

@@ -148,7 +148,8 @@ async fn grant_for(node: &Node, time: Duration) -> Instant {
 
 /// Checks that `a` gets its stop mark at this time, or at most 3 s later.
 async fn assert_ends_at(node: &Node, end: Instant) {
-    let is_stopped = |state: &State| state.allocation(&make::instance("a")).unwrap().stop.is_some();
+    let is_stopped =
+        |state: &State| state.allocation(&make::instance("a")).unwrap().status().is_ending();
     sleep_until(end).await;
     assert!(!node.with_state(is_stopped), "the end is early");
     sleep(Duration::from_secs(3)).await;

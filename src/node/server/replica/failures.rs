@@ -61,7 +61,7 @@ impl Failure {
 
         let stage = if held.is_uncollected() {
             Stage::Uncollected
-        } else if held.is_confirmed() && !held.is_starting() {
+        } else if held.has_been_ready() {
             Stage::Ready
         } else {
             Stage::Starting
@@ -72,8 +72,8 @@ impl Failure {
             ReleaseReason::Reclaimed { reason, .. } => FailureCause::Reclaimed(reason.clone()),
             // A scheduler that gives a grant back sends no exit code.
             ReleaseReason::ByHolder => {
-                match (command.release_facts()?.exit_code()?, &held.unhealthy) {
-                    (_, Some(mark)) if mark.starting => FailureCause::TimedOut(mark.reason.clone()),
+                match (command.release_facts()?.exit_code()?, held.failed_check()) {
+                    (_, Some(check)) if held.is_starting() => FailureCause::TimedOut(check.into()),
                     // A program without a slot may be a job, which has finished.
                     (0, _) if held.claim.slot.is_none() => return None,
                     (code, _) => FailureCause::Exited(code),

@@ -11,8 +11,8 @@ use std::time::Duration;
 use metrics::gauge;
 use portwarden_proto::v1;
 use portwarden_table::{
-    Allocation, Gpu, Pool, Quarantine, Revision, Site, Source, State, Usage, Worker, WorkerName,
-    WorkerPhase,
+    Allocation, AllocationStatus, Gpu, Pool, Quarantine, Revision, Site, Source, State, Usage,
+    Worker, WorkerName, WorkerPhase,
 };
 use portwarden_util::spawn_blocking;
 use tokio::sync::Mutex;
@@ -266,7 +266,7 @@ fn overdue_problems(state: &State) -> Vec<Problem> {
             count: 1 + lingering.count() as u64,
             holder: Holder::of(example),
             reason: example.lingering_reason().unwrap_or_default().into(),
-            is_asked_to_end: example.stop.is_some(),
+            is_asked_to_end: example.status() == AllocationStatus::Stopping,
         });
     }
 

@@ -373,10 +373,7 @@ impl Tally {
                 histogram!(QUEUE_WAIT_SECONDS).record(waited);
             }
             Event::Stopping(allocation)
-                if allocation
-                    .stop
-                    .as_ref()
-                    .is_some_and(|stop| stop.cause == StopCause::Preempted) =>
+                if allocation.stop_cause() == Some(StopCause::Preempted) =>
             {
                 self.count(Counted::Preempted);
             }

@@ -14,7 +14,7 @@ use super::collections::SmallList;
 use super::extensions::AllocationExtensions;
 use super::formatting::after_colon;
 use super::holder::{Holder, Runner};
-use super::lifecycle::{Collection, Draining, Lifecycle, Phase, Stop, StopCause, Unhealthy};
+use super::lifecycle::{Collection, Draining, Lifecycle, Marks, Phase, Stop, StopCause, Unhealthy};
 use super::liveness::{Handle, Liveness};
 use super::names::{
     InstanceName, LeaseId, Millis, PortName, RangeName, Revision, Token, WorkerName,
@@ -64,9 +64,9 @@ pub struct Allocation {
     pub observed: Observations,
     /// A warning from the leader to the holder, for example that a request waits for its idle GPUs.
     pub notice: Option<Arc<str>>,
-    pub unhealthy: Option<Arc<Unhealthy>>,
-    pub draining: Option<Arc<Draining>>,
-    pub stop: Option<Arc<Stop>>,
+    pub(crate) unhealthy: Option<Arc<Unhealthy>>,
+    pub(crate) draining: Option<Arc<Draining>>,
+    pub(crate) stop: Option<Arc<Stop>>,
     /// The allocation has lingered or had its stop mark for too long. Waiting requests no longer
     /// reserve its resources.
     pub overdue: bool,
@@ -169,13 +169,42 @@ impl Allocation {
         self.unhealthy.as_ref().is_some_and(|mark| mark.starting)
     }
 
+    /// Whether the instance has been ready, whatever has happened to it since.
+    pub fn has_been_ready(&self) -> bool {
+        self.is_confirmed() && !self.is_starting()
+    }
+
+    /// The reason why the instance fails its health checks, or is not ready yet. Unlike the status
+    /// `Unhealthy`, it remains while the instance is out of contact or ending.
+    pub fn failed_check(&self) -> Option<&str> {
+        Some(&self.unhealthy.as_ref()?.reason)
+    }
+
+    pub fn stop_cause(&self) -> Option<StopCause> {
+        Some(self.stop.as_ref()?.cause)
+    }
+
+    /// The time within which the holder must end the instance, if its stop has a deadline.
+    pub fn stop_grace(&self) -> Option<Millis> {
+        self.stop.as_ref()?.grace
+    }
+
+    /// The stored marks, for the conversion to the API and for checkers. A lint keeps all other
+    /// code to [`Allocation::status`] and to named facts such as [`Allocation::stop_grace`].
+    pub fn marks(&self) -> Marks<'_> {
+        Marks {
+            unhealthy: self.unhealthy.as_deref(),
+            draining: self.draining.as_deref(),
+            stop: self.stop.as_deref(),
+        }
+    }
+
     /// Whether the agent has seen that the `run` and its program have ended, while other processes
     /// keep the allocation. Unlike a server that fails its checks, this one cannot recover.
     ///
     /// This is false if the allocation already had an unhealthy mark, which keeps its reason.
     pub fn has_only_orphans(&self) -> bool {
-        let mark = self.unhealthy.as_ref();
-        self.taken_from.is_none() && mark.is_some_and(|mark| mark.reason == Unhealthy::ONLY_ORPHANS)
+        self.taken_from.is_none() && self.failed_check() == Some(Unhealthy::ONLY_ORPHANS)
     }
 
     pub fn liveness(&self) -> Option<&Liveness> {
@@ -249,14 +278,14 @@ impl Allocation {
     /// Whether the allocation was released, and lingers only until there is evidence that its
     /// instance has ended.
     pub fn is_released(&self) -> bool {
-        self.stop.as_ref().is_some_and(|stop| stop.cause >= StopCause::Released)
+        self.stop_cause().is_some_and(|cause| cause >= StopCause::Released)
     }
 
     /// The grace of a preemptible allocation that was asked to end. After it, the leader reclaims
     /// the allocation if the agent sees it unused, whatever its holder does. Otherwise it would
     /// keep resources that no quota counts.
     pub fn preemption_grace(&self) -> Option<Millis> {
-        if self.grant.preemptible { self.stop.as_ref()?.grace } else { None }
+        if self.grant.preemptible { self.stop_grace() } else { None }
     }
 
     /// Whether the allocation has GPUs or CPUs.
@@ -298,8 +327,7 @@ impl Allocation {
 
     /// The end on the cluster clock, unless the cluster has already asked the instance to end.
     pub(crate) fn pending_end(&self) -> Option<Millis> {
-        let is_stopped = self.stop.as_ref().is_some_and(|stop| stop.grace.is_some());
-        if is_stopped { None } else { self.limit.map(TimeLimit::ends) }
+        if self.stop_grace().is_some() { None } else { self.limit.map(TimeLimit::ends) }
     }
 
     pub fn is_owned_by(&self, caller: &Principal) -> bool {
@@ -314,7 +342,7 @@ impl Allocation {
             && self.grant.by.as_deref().is_some_and(is_user_name)
             && self.limit.is_some()
             && !self.gpus.is_empty();
-        if ends_like_hold { self.stop.as_ref()?.grace } else { self.preemption_grace() }
+        if ends_like_hold { self.stop_grace() } else { self.preemption_grace() }
     }
 }
 

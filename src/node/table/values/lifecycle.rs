@@ -108,6 +108,14 @@ impl Collection {
     }
 }
 
+/// The marks of one allocation.
+#[derive(Debug, Clone, Copy)]
+pub struct Marks<'a> {
+    pub unhealthy: Option<&'a Unhealthy>,
+    pub draining: Option<&'a Draining>,
+    pub stop: Option<&'a Stop>,
+}
+
 /// The mark of an instance that fails the health checks of its holder. Only service discovery acts
 /// on it, because a busy server also misses checks.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]

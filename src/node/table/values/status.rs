@@ -17,8 +17,8 @@
 //! in all of them. Without a `run`, the loss of the agent alone makes it `Unreachable`.
 //!
 //! The table stores the parts (`lifecycle.rs`), because they are independent: a server that is
-//! `Unknown` for a minute returns to `Unhealthy` if it had that mark. Code outside the table's
-//! rules should match on the status, so that the compiler finds it when a status is added.
+//! `Unknown` for a minute returns to `Unhealthy` if it had that mark. The parts are private to
+//! the table. Other code matches on the status, so that the compiler finds it when one is added.
 //!
 //! The leader's timers and the sweeper are the exception, and also read the phase. `Stopping` hides
 //! it, but a stopped allocation still has its confirm deadline, and still lingers.

@@ -753,7 +753,7 @@ pub(super) fn orphaned(context: SampleContext<'_>) -> impl Iterator<Item = (&All
 /// The commands that make service discovery prefer other servers to those that have only orphans.
 /// A `run` that has ended does not return, so these commands are valid however late they arrive.
 fn marks_of_orphans(context: SampleContext<'_>) -> impl Iterator<Item = Command> {
-    let unmarked = orphaned(context).filter(|(held, _)| held.unhealthy.is_none());
+    let unmarked = orphaned(context).filter(|(held, _)| held.failed_check().is_none());
     unmarked.map(|(held, _)| Command::SetHealth {
         name: held.name().clone(),
         token: held.token,

@@ -60,7 +60,8 @@ async fn time_limit_counts_no_outage() {
     let limit = Duration::from_secs(10);
     grant_for(&leader, limit).await;
 
-    let is_stopped = |state: &State| state.allocation(&make::instance("a")).unwrap().stop.is_some();
+    let is_stopped =
+        |state: &State| state.allocation(&make::instance("a")).unwrap().status().is_ending();
     let served = flap_until(&leader, &followers, is_stopped).await;
 
     assert!((limit..limit * 2).contains(&served), "{served:?}");

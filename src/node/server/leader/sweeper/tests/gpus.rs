@@ -71,7 +71,7 @@ async fn held_gpu_is_quarantined_while_a_foreign_process_occupies_it() {
     s.report(1).await;
     assert_eq!(reason(&s), Some("1025 MiB are in use without an allocation, mainly by process 78"));
     s.report(9).await;
-    assert!(reason(&s).is_some() && s.held("a").stop.is_none());
+    assert!(reason(&s).is_some() && !s.held("a").status().is_ending());
 
     s.sample.gpus.insert(0, GpuUse { used_bytes: 20 << 30, ..gpu_use(1) });
     s.report(3).await;

@@ -64,7 +64,7 @@ impl IdleScene {
     }
 
     fn stop(&self) -> Option<StopCause> {
-        Some(self.scene.held("nb").stop.as_ref()?.cause)
+        self.scene.held("nb").stop_cause()
     }
 }
 
