@@ -24,11 +24,17 @@
 //! A leader that leaves needs two more pauses:
 //!
 //! - **A node that is stopping pauses for good.** It must not win an election, and the others then
-//!   proceed as after its crash. For that, it soon suspends its replication too.
+//!   proceed as after its crash.
 //! - **A transfer pauses all voters while the successor waits for its disk.** The successor stores
 //!   its vote before it sends any request, so the others would time out, and elect another node.
 //!
-//! The pause only drops pre-votes, as a network can, so safety does not depend on it.
+//! A follower refuses its vote while the leader's heartbeats arrive. So a leader that should be
+//! replaced also pauses its replication:
+//!
+//! - while it gets no responses from a majority, which the link check finds;
+//! - once it is stopping, and has had the time to transfer its leadership.
+//!
+//! Each pause only drops messages, as a network can, so safety does not depend on it.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -49,7 +55,8 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// leader dies, the election is late by at most this time.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Decides whether this node takes part in pre-votes. Clones share the state.
+/// Decides which messages this node holds back, so that an election can succeed. Clones share the
+/// state.
 #[derive(Debug, Clone, Default)]
 pub struct ElectionPause(Arc<Mutex<State>>);
 
@@ -59,6 +66,8 @@ struct State {
     /// The target of a transfer, and the end of the wait for it.
     successor: Option<(NodeId, Instant)>,
     stopping_since: Option<Instant>,
+    /// The term in which this leader gets no responses from a majority.
+    term_without_majority: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -96,10 +105,21 @@ impl ElectionPause {
         guard(&self.0).stopping_since.get_or_insert_with(Instant::now);
     }
 
-    /// Whether this node is stopping, and has had the time to transfer its leadership. A further
-    /// message would renew its lease at a follower, which would then refuse the next vote request.
-    pub(crate) fn forbids_replication(&self) -> bool {
-        guard(&self.0).stopping_since.is_some_and(|since| since.elapsed() >= LEADER_LEASE)
+    /// Pauses the replication of this term, or resumes it with `None`. Returns the previous value.
+    pub fn set_term_without_majority(&self, term: Option<u64>) -> Option<u64> {
+        std::mem::replace(&mut guard(&self.0).term_without_majority, term)
+    }
+
+    /// Fails while this node must send no heartbeats, entries or snapshots of this term.
+    pub(crate) fn check_replication(&self, term: Option<u64>) -> Result<(), &'static str> {
+        let state = guard(&self.0);
+        if state.stopping_since.is_some_and(|since| since.elapsed() >= LEADER_LEASE) {
+            return Err("this node is stopping");
+        }
+        if term.is_some() && state.term_without_majority == term {
+            return Err("the leader gets no responses from a majority of the voters");
+        }
+        Ok(())
     }
 
     /// Fails while this node must neither request nor grant a pre-vote.
@@ -158,10 +178,10 @@ mod tests {
     async fn stopping_node_replicates_only_for_the_time_of_a_transfer() {
         let pause = ElectionPause::default();
         pause.withdraw();
-        assert!(pause.check_pre_vote().is_err() && !pause.forbids_replication());
+        assert!(pause.check_pre_vote().is_err() && pause.check_replication(Some(1)).is_ok());
 
         sleep(LEADER_LEASE).await;
-        assert!(pause.check_pre_vote().is_err() && pause.forbids_replication());
+        assert!(pause.check_pre_vote().is_err() && pause.check_replication(Some(1)).is_err());
     }
 
     #[tokio::test(start_paused = true)]

@@ -160,8 +160,6 @@ pub struct PeerNetwork {
     transfers: Arc<Transfers>,
     /// The last other cluster that has called this node as one of its members, and when.
     foreign_call: Arc<Mutex<Option<(String, Instant)>>>,
-    /// The term in which this leader sends no heartbeats, entries or snapshots for now.
-    suspended_term: Arc<Mutex<Option<u64>>>,
     election_pause: ElectionPause,
 }
 
@@ -188,7 +186,6 @@ impl PeerNetwork {
             attempts: Arc::default(),
             transfers: Arc::default(),
             foreign_call: Arc::default(),
-            suspended_term: Arc::default(),
             election_pause: ElectionPause::default(),
         }
     }
@@ -210,12 +207,6 @@ impl PeerNetwork {
     pub fn foreign_caller(&self) -> Option<String> {
         let (cluster, at) = guard(&self.foreign_call).clone()?;
         (at.elapsed() < FOREIGN_CALL_TTL).then_some(cluster)
-    }
-
-    /// Suspends the heartbeats, entries and snapshots of this term, so that the followers can elect
-    /// another leader. `None` resumes them. Returns the previous value.
-    pub fn suspend_replication(&self, term: Option<u64>) -> Option<u64> {
-        std::mem::replace(&mut guard(&self.suspended_term), term)
     }
 
     /// Raft connects only to the keys of members. Otherwise a former voter with the key of the CA

@@ -81,18 +81,10 @@ impl PeerClient {
             .map_err(|why| Unreachable::from_string(why).into())
     }
 
-    /// Fails while the messages of this term are [suspended](PeerNetwork::suspend_replication), or
-    /// if this node is stopping, and its time for a transfer is over.
     #[expect(clippy::result_large_err, reason = "openraft defines the error")]
-    fn check_not_suspended(&self, term: Option<u64>) -> Result<(), Rejected> {
-        if self.network.election_pause.forbids_replication() {
-            return Err(Unreachable::from_string("this node is stopping").into());
-        }
-        if term.is_some() && *guard(&self.network.suspended_term) == term {
-            let why = "the leader gets no responses from a majority of the voters";
-            return Err(Unreachable::from_string(why).into());
-        }
-        Ok(())
+    fn check_not_paused(&self, term: Option<u64>) -> Result<(), Rejected> {
+        let checked = self.network.election_pause.check_replication(term);
+        checked.map_err(|why| Unreachable::from_string(why).into())
     }
 
     /// Fails if the peer no longer has the address of a stream. Responses from there do not count.
@@ -346,7 +338,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             // call starts with a request.
             let first = requests.next().await;
             let term = first.as_ref().and_then(|request| Some(request.vote?.leader?.term));
-            client.check_not_suspended(term)?;
+            client.check_not_paused(term)?;
             let requests = stream::iter(first).chain(requests);
 
             let limit = option.soft_ttl().max(CONNECT_TIMEOUT);
@@ -404,7 +396,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        self.check_not_suspended(Some(vote.leader_id.term))?;
+        self.check_not_paused(Some(vote.leader_id.term))?;
         let head = proto::SnapshotHead {
             header: self.header(),
             vote: Some(wire_vote(&vote)),

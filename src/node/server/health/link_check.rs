@@ -97,7 +97,7 @@ fn suspend_without_responses(replica: &Replica, view: &MembershipView, reports: 
     let has_responses =
         view.has_leader() || view.is_majority(|id| reports.can_call(replica.id(), id));
     let term = (view.leads().is_ok() && !has_responses).then(|| view.term());
-    let before = replica.network.suspend_replication(term);
+    let before = replica.network.election_pause().set_term_without_majority(term);
     if term.is_some() && before != term {
         warn!("this leader gets no responses from a majority; suspending its heartbeats");
     }

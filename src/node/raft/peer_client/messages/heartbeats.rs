@@ -49,7 +49,7 @@ struct OpenStream {
 impl Heartbeats {
     /// Sends a heartbeat to the peer of `client`, and waits for its response.
     pub async fn send(&self, client: &PeerClient, heartbeat: Heartbeat) -> AppendReply {
-        client.check_not_suspended(Some(heartbeat.vote.leader_id.term))?;
+        client.check_not_paused(Some(heartbeat.vote.leader_id.term))?;
 
         let reply = self.exchange(client, &heartbeat).await;
         match &reply {

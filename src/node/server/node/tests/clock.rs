@@ -33,7 +33,8 @@ async fn flap_until(leader: &Node, followers: &[Node], has_ended: fn(&State) -> 
         let has_quorum = step >= 20;
         // The link check also sets this value, so the test sets it again every millisecond.
         for _ in 0..STEP.as_millis() {
-            leader.parts.replica.network.suspend_replication((!has_quorum).then_some(under.term));
+            let pause = leader.parts.replica.network.election_pause();
+            pause.set_term_without_majority((!has_quorum).then_some(under.term));
             sleep(Duration::from_millis(1)).await;
         }
         if has_quorum {
