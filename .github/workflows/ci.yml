@@ -21,7 +21,7 @@ jobs:
       matrix:
         # Each line is a job. .ci/run has the commands of the steps.
         steps:
-          - format dependencies lints client docs
+          - format dependencies lints client docs rules
           - tests slow
           - python console site demo
           - libraries api protos interop
@@ -38,7 +38,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-          # The steps `protos` and `upgrade` need the commit in tests/upgrade/baseline.
+          # The steps `protos`, `rules` and `upgrade` need the commit in tests/upgrade/baseline.
           fetch-depth: 0
       - name: Install the toolchain of rust-toolchain.toml
         run: rustup toolchain install
