@@ -135,6 +135,11 @@ impl Cluster {
 
     /// Starts a node with another command, for example under `strace`.
     pub fn spawn_as(&mut self, at: usize, mut command: Command) {
+        // Many tests wait for a status without problems, also on a busy machine.
+        let own = command.get_envs().find(|(name, _)| *name == "FAILPOINTS");
+        let own = own.and_then(|(_, value)| value).unwrap_or_default().display();
+        command.env("FAILPOINTS", format!("ignore-lack-of-cpu=return;{own}"));
+
         self.nodes[at].start(&mut command).expect("the node starts");
     }
 

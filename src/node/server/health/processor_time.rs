@@ -16,6 +16,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use fail::fail_point;
 use metrics::gauge;
 use portwarden_proto::{peer, v1};
 use portwarden_raft::NodeId;
@@ -113,6 +114,7 @@ impl ProcessorTime {
     }
 
     pub(crate) fn own_problem(&self) -> Option<Problem> {
+        fail_point!("ignore-lack-of-cpu", |_| None);
         let late_percent = self.late_percent();
         let problem = Problem::LacksCpu { member: self.0.node, late_percent, window: WINDOW };
         (late_percent >= LATE_PERCENT_MAX).then_some(problem)
