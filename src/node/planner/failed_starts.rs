@@ -1,7 +1,8 @@
 //! The failed starts of a service, and the places that its claims avoid because of them.
 //!
 //! The fault can be that of the version, of the worker, or of one GPU, and a failure does not show
-//! which. So a claim first avoids whole workers, then only GPUs, and in the end nothing.
+//! which. So a claim first avoids whole workers, then only GPUs, then only repeated failures, and
+//! in the end nothing.
 //!
 //! # Example
 //!
@@ -13,6 +14,7 @@
 //! Avoid::UnprovenWorkers   GPU 0 of w1, w2
 //! Avoid::BrokenWorkers     GPU 0 of w1, w2
 //! Avoid::Gpus              GPU 0 of w1, GPUs 0 and 1 of w2
+//! Avoid::RepeatedFailures  GPUs 0 and 1 of w2
 //! ```
 
 use std::collections::BTreeSet;
@@ -60,6 +62,9 @@ pub(crate) enum Avoid {
     /// Those of them on which starts have failed on different GPUs.
     BrokenWorkers,
     Gpus,
+    /// The same, but only on workers with several failures. A single one may have been bad luck,
+    /// and must not keep a server in a place where it fails each time.
+    RepeatedFailures,
     Nothing,
 }
 
@@ -67,7 +72,7 @@ impl Avoid {
     /// The levels from the strictest one to this one.
     pub fn and_stricter(self) -> impl Iterator<Item = Avoid> {
         use Avoid::*;
-        let all = [Workers, UnprovenWorkers, BrokenWorkers, Gpus, Nothing];
+        let all = [Workers, UnprovenWorkers, BrokenWorkers, Gpus, RepeatedFailures, Nothing];
         all.into_iter().filter(move |level| *level <= self)
     }
 }
@@ -169,18 +174,24 @@ impl<'a> RecentFailures<'a> {
     /// Whether this start will probably fail too: at least two starts have failed on its worker,
     /// and either one has failed in the same place, or the whole worker counts as broken.
     pub fn is_crash_looping(&self, held: &Allocation, proven_on: &BTreeSet<WorkerName>) -> bool {
-        let here = self.on(&held.worker);
-        let of_place = here.iter().filter(|failed| failed.blames_place());
-        let failures: u32 = of_place.map(|failed| failed.count).sum();
-        failures >= 2
-            && (here.iter().any(|failed| failed.is_at_place_of(held))
+        self.has_failed_repeatedly(&held.worker)
+            && (self.on(&held.worker).iter().any(|failed| failed.is_at_place_of(held))
                 || self.blames(&held.worker, Avoid::BrokenWorkers, proven_on))
+    }
+
+    fn has_failed_repeatedly(&self, worker: &WorkerName) -> bool {
+        let of_place = self.on(worker).into_iter().filter(|failed| failed.blames_place());
+        of_place.map(|failed| failed.count).sum::<u32>() >= 2
     }
 
     /// Keeps a claim off the places of this level, as far as its limit of exclusions allows.
     pub fn exclude(&self, claim: &mut Claim, level: Avoid, proven_on: &BTreeSet<WorkerName>) {
-        let failures = self.0.iter().filter(|_| level != Avoid::Nothing);
-        for worker in failures.map(|failed| &failed.worker).unique() {
+        let is_avoided = |worker: &&WorkerName| match level {
+            Avoid::Workers | Avoid::UnprovenWorkers | Avoid::BrokenWorkers | Avoid::Gpus => true,
+            Avoid::RepeatedFailures => self.has_failed_repeatedly(worker),
+            Avoid::Nothing => false,
+        };
+        for worker in self.0.iter().map(|failed| &failed.worker).unique().filter(is_avoided) {
             let own = claim.exclusions.get(worker).cloned();
             let is_full = own.is_none() && claim.exclusions.len() == limits::EXCLUSIONS_MAX;
             // An empty set excludes the whole worker.
@@ -205,7 +216,7 @@ impl<'a> RecentFailures<'a> {
                 Avoid::Workers => true,
                 Avoid::UnprovenWorkers => is_unproven,
                 Avoid::BrokenWorkers => is_unproven && here.len() > 1,
-                Avoid::Gpus | Avoid::Nothing => false,
+                Avoid::Gpus | Avoid::RepeatedFailures | Avoid::Nothing => false,
             }
     }
 
