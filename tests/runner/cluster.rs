@@ -135,7 +135,8 @@ impl Cluster {
 
     /// Starts a node with another command, for example under `strace`.
     pub fn spawn_as(&mut self, at: usize, mut command: Command) {
-        // Many tests wait for a status without problems, also on a busy machine.
+        // A node on a busy machine reports that it lacks processor time. Many tests wait for a
+        // status without problems, so a failpoint hides that report.
         let own = command.get_envs().find(|(name, _)| *name == "FAILPOINTS");
         let own = own.and_then(|(_, value)| value).unwrap_or_default().display();
         command.env("FAILPOINTS", format!("ignore-lack-of-cpu=return;{own}"));

@@ -59,11 +59,11 @@ pub(crate) enum Avoid {
     Workers,
     /// The workers on which the version has no proven server.
     UnprovenWorkers,
-    /// Those of them on which starts have failed on different GPUs.
+    /// The unproven workers on which starts have failed on different GPUs.
     BrokenWorkers,
     Gpus,
-    /// The same, but only on workers with several failures. A single one may have been bad luck,
-    /// and must not keep a server in a place where it fails each time.
+    /// The failed GPUs of workers with at least two failed starts. A single failure may have been
+    /// transient, so that worker is a better choice than one where each start fails.
     RepeatedFailures,
     Nothing,
 }

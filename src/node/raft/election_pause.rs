@@ -1,4 +1,4 @@
-//! Gives an election the time that slow disks need (decision 12).
+//! Holds back the messages that would make an election fail, mainly on slow disks (decision 12).
 //!
 //! An election needs three syncs in sequence before its winner sends a heartbeat. openraft's
 //! election timeout is fixed, so on slow disks the next election would interrupt each one. But

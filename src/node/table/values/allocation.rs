@@ -189,8 +189,8 @@ impl Allocation {
         self.stop.as_ref()?.grace
     }
 
-    /// The stored marks, for the conversion to the API and for checkers. A lint keeps all other
-    /// code to [`Allocation::status`] and to named facts such as [`Allocation::stop_grace`].
+    /// The stored marks, for the conversion to the API and for checkers. Other code must use
+    /// [`Allocation::status`] or a method such as [`Allocation::stop_grace`]; a lint checks that.
     pub fn marks(&self) -> Marks<'_> {
         Marks {
             unhealthy: self.unhealthy.as_deref(),
