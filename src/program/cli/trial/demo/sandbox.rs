@@ -35,6 +35,10 @@ const WORKER_PORTS: Range<u16> = 10..50;
 const NAIVE_PORTS: Range<u16> = 50..BLOCK_PORTS;
 /// The only variables that the processes inherit.
 const INHERITED: [&str; 2] = ["LD_LIBRARY_PATH", portwarden_planted::CHOSEN];
+/// The number of worker threads of each node. A busy machine divides its time among threads. On two
+/// cores a node would have only one, whose share can be too small even for the heartbeats of an
+/// unoptimised build.
+const NODE_THREADS: &str = "4";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// An error shows this many of the last lines of a log.
 const LOG_LINES: usize = 10;
@@ -83,6 +87,7 @@ impl Sandbox {
         command.envs(INHERITED.iter().filter_map(|key| Some((key, env::var_os(key)?))));
         command.envs(["HOME", "TMPDIR", "XDG_CACHE_HOME"].map(|key| (key, dir)));
         command.env("PORTWARDEN_CLIENT_CONFIG", "/dev/null");
+        command.env("TOKIO_WORKER_THREADS", NODE_THREADS);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(&log)?);
 
         let demo = getpid();
