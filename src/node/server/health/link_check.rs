@@ -8,7 +8,7 @@
 //! | situation | action |
 //! |---|---|
 //! | It can call a voter that is connected to a majority. | It transfers its leadership to that voter. |
-//! | It gets no responses from a majority. | It suspends its heartbeats, so that the others can elect a leader. |
+//! | It gets no responses from a majority. | It pauses its heartbeats, so that the others can elect a leader. |
 //!
 //! For example, a firewall drops the inbound connections of leader 1. After 3 s, nodes 2 and 3 both
 //! report that they cannot call node 1. They are connected to each other, so node 1 transfers its
@@ -57,7 +57,7 @@ pub(crate) async fn run(replica: Arc<Replica>, assessor: Arc<Assessor>, processo
         every.tick().await;
         let reports = probe_voters(&replica, &processor).await;
         let view = MembershipView::of(&replica);
-        suspend_without_responses(&replica, &view, &reports);
+        pause_without_responses(&replica, &view, &reports);
         // The transfer needs two consecutive rounds, because the reports about a restarted node are
         // outdated in the first.
         let losing_entries = replica.network.losing_entries();
@@ -91,15 +91,15 @@ async fn probe_voters(replica: &Replica, processor: &ProcessorTime) -> Reports {
     reports
 }
 
-/// Suspends the replication while this leader gets neither acknowledgements nor responses to probes
+/// Pauses the replication while this leader gets neither acknowledgements nor responses to probes
 /// from a majority.
-fn suspend_without_responses(replica: &Replica, view: &MembershipView, reports: &Reports) {
+fn pause_without_responses(replica: &Replica, view: &MembershipView, reports: &Reports) {
     let has_responses =
         view.has_leader() || view.is_majority(|id| reports.can_call(replica.id(), id));
     let term = (view.leads().is_ok() && !has_responses).then(|| view.term());
     let before = replica.network.election_pause().set_term_without_majority(term);
     if term.is_some() && before != term {
-        warn!("this leader gets no responses from a majority; suspending its heartbeats");
+        warn!("this leader gets no responses from a majority; pausing its heartbeats");
     }
 }
 
