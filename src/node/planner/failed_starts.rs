@@ -1,13 +1,14 @@
 //! The failed starts of a service, and the places that its claims avoid because of them.
 //!
-//! The fault can be that of the version, of the worker, or of one GPU, and a failure does not show
-//! which. So a claim first avoids whole workers, then only GPUs, then only repeated failures, and
-//! in the end nothing.
+//! A *place* is a worker, together with the GPUs that a server has there. A failed start does not
+//! show whether the version, the worker or one GPU is faulty. So the planner tries the levels of
+//! [`Avoid`] in order, until the claim fits. The first level avoids each worker with a recent
+//! failure, and the last one avoids nothing.
 //!
 //! # Example
 //!
 //! A start has failed on GPU 0 of w1, and two starts on GPUs 0 and 1 of w2. A server of the same
-//! version is proven on w1.
+//! version is proven on w1. The levels then avoid these places:
 //!
 //! ```text
 //! Avoid::Workers           w1, w2
@@ -32,11 +33,11 @@ pub(crate) const FAILURE_TTL: Duration = Duration::from_secs(600);
 /// A slow start is avoided for this many times its duration, if that is longer. Its failure would
 /// otherwise expire during the next start, and a server could alternate between two bad places.
 const FAILURE_TTL_IN_STARTS: u32 = 5;
-/// Most places with failures. A further one evicts the oldest.
+/// Maximum number of places whose failures are remembered. A further one evicts the oldest.
 const PLACES_MAX: usize = 64;
 
-/// The last failure of each version and place, the oldest first. It is kept while the version is
-/// wanted.
+/// The last failure of each version and place, the oldest first. A failure is kept while the
+/// service wants its version.
 #[derive(Debug, Default)]
 pub(crate) struct FailedStarts(Vec<FailedStart>);
 
@@ -123,7 +124,8 @@ impl FailedStarts {
     }
 
     /// The last failure that may be the fault of the claim's version, however old it is. An
-    /// operator who takes its worker or its GPU out of service has blamed that instead.
+    /// operator may have taken its worker or its GPU out of service. The failure then counts as a
+    /// fault of that hardware, and is skipped.
     pub fn last_unexplained<'a>(
         &'a self,
         claim: &'a Claim,

@@ -1,8 +1,8 @@
-//! The link check: a leader with broken links gives way to a healthy majority (decision 12).
+//! The link check: a leader with broken links lets a healthy majority replace it (decision 12).
 //!
 //! Raft replaces a leader only when its heartbeats stop. But the followers also call the leader, to
-//! forward requests. So each node probes every voter once a second, and the response lists the
-//! voters that this one cannot call. Two nodes are *connected* if each can call the other. A leader
+//! forward requests. So each node probes every voter once a second, and each voter responds with
+//! the voters that it cannot call. Two nodes are *connected* if each can call the other. A leader
 //! that is not connected to a majority acts as follows:
 //!
 //! | situation | action |
@@ -36,7 +36,7 @@ use crate::replica::Replica;
 /// The interval of the probes, and also their timeout.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The voters that each node cannot call. A node that has not responded is missing.
+/// The voters that each node cannot call. A node that has not responded has no entry.
 struct Reports(BTreeMap<NodeId, Vec<NodeId>>);
 
 impl Reports {

@@ -35,9 +35,9 @@ const WORKER_PORTS: Range<u16> = 10..50;
 const NAIVE_PORTS: Range<u16> = 50..BLOCK_PORTS;
 /// The only variables that the processes inherit.
 const INHERITED: [&str; 2] = ["LD_LIBRARY_PATH", portwarden_planted::CHOSEN];
-/// The number of worker threads of each node. A busy machine divides its time among threads. On two
-/// cores a node would have only one, whose share can be too small even for the heartbeats of an
-/// unoptimised build.
+/// The number of worker threads of each node; the other processes always have one. By default, a
+/// node on two cores also has one. Beside 30 busy threads, that thread gets about 6 % of a core,
+/// but an idle node of an unoptimised build needs up to 9 %. More threads get a larger share.
 const NODE_THREADS: &str = "4";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// An error shows this many of the last lines of a log.
