@@ -1,5 +1,6 @@
 //! `portwarden demo`: its result, its failure with a planted bug, and the end of its processes.
 
+use std::collections::HashSet;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::process::ExitStatusExt as _;
@@ -31,7 +32,7 @@ impl Demo {
     /// Waits until the demo has exited, and checks that it has left nothing behind.
     fn finish(self) -> Output {
         let output = self.child.wait_with_output().expect("the demo ends");
-        assert_eq!(count_processes_in(&self.tmp), 0);
+        assert_eq!(processes_in(&self.tmp).count(), 0);
         assert_eq!(fs::read_dir(&self.tmp).expect("the directory").count(), 0);
         output
     }
@@ -44,16 +45,27 @@ impl Demo {
             self.child.stderr.take().expect("a pipe").read_to_string(&mut stderr).expect("text");
             panic!("the demo has ended early: {stderr}");
         }
-        assert!(count_processes_in(&self.tmp) > 0);
+        assert!(processes_in(&self.tmp).count() > 0);
     }
 }
 
-/// Counts the processes whose working directory is below this one, even if it was deleted.
-fn count_processes_in(dir: &TempDir) -> usize {
+/// The ids of the processes whose working directory is below this one, even if it was deleted.
+fn processes_in(dir: &TempDir) -> impl Iterator<Item = libc::pid_t> {
     let dir = dir.path().canonicalize().expect("the directory exists");
     let processes = fs::read_dir("/proc").expect("/proc is mounted").flatten();
-    let directories = processes.filter_map(|process| process.path().join("cwd").read_link().ok());
-    directories.filter(|cwd| cwd.starts_with(&dir)).count()
+    processes.filter_map(move |process| {
+        let pid = process.file_name().to_str()?.parse().ok()?;
+        let cwd = process.path().join("cwd").read_link().ok()?;
+        cwd.starts_with(&dir).then_some(pid)
+    })
+}
+
+/// The id of a process's session, or `None` if the process has ended. The id is 0 if the session
+/// has its leader in another pid namespace, or never had one. rustix cannot return that value.
+fn session_of(pid: libc::pid_t) -> Option<libc::pid_t> {
+    // SAFETY: the call accesses no memory.
+    let session = unsafe { libc::getsid(pid) };
+    (session >= 0).then_some(session)
 }
 
 #[test]
@@ -89,6 +101,21 @@ fn demo_fails_if_a_port_is_granted_twice() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("was granted twice"), "{output:?}");
 }
 
+/// A node in a session of its own would starve on some busy machines, and on others it would escape
+/// the load of `.ci/run demo`.
+#[test]
+fn processes_of_the_demo_stay_in_its_session() {
+    let mut demo = Demo::start(&["--replicas", "2"], &[]);
+    demo.wait_until_servers_run();
+
+    let own_session = session_of(demo.child.id().cast_signed()).expect("the demo exists");
+    let sessions: HashSet<_> = processes_in(&demo.tmp).filter_map(session_of).collect();
+
+    send(demo.child.id(), "INT");
+    demo.finish();
+    assert_eq!(sessions, HashSet::from([own_session]));
+}
+
 #[test]
 fn two_demos_run_at_once_and_leave_no_process_after_a_signal() {
     let start_and_signal = |signal| {
@@ -103,6 +130,6 @@ fn two_demos_run_at_once_and_leave_no_process_after_a_signal() {
 
         let mut killed = start_and_signal("KILL");
         assert_eq!(killed.child.wait().expect("the demo ends").signal(), Some(libc::SIGKILL));
-        wait_for("all processes to end", || (count_processes_in(&killed.tmp) == 0).then_some(()));
+        wait_for("all processes to end", || (processes_in(&killed.tmp).count() == 0).then_some(()));
     });
 }

@@ -21,7 +21,7 @@ use anyhow::{Context as _, anyhow};
 use itertools::Itertools as _;
 use portwarden_probes::probe::{Probe, probe_each};
 use rustix::io::Errno;
-use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal, setsid};
+use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
@@ -90,10 +90,13 @@ impl Sandbox {
         command.env("TOKIO_WORKER_THREADS", NODE_THREADS);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(&log)?);
 
+        // In a process group of its own, the process does not receive Ctrl-C. It must stay in this
+        // session: with autogroups (sched(7)), all threads of a new session would together get the
+        // share of one thread, which defeats `NODE_THREADS`.
+        command.process_group(0);
+
         let demo = getpid();
         let tie_to_demo = move || {
-            // Without a terminal, the process does not receive Ctrl-C.
-            setsid()?;
             set_parent_process_death_signal(Some(Signal::KILL))?;
             // The demo may have been killed before that call.
             if getppid() == Some(demo) { Ok(()) } else { Err(Errno::SRCH.into()) }
