@@ -6,6 +6,7 @@ use std::process::Command;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
+use portwarden_runner::cli::binary;
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::json::port;
 use portwarden_runner::network::{Host, Network};
@@ -205,4 +206,18 @@ fn publish_ports() {
         let (answer, _) = netlink.recv_from_full().expect("an answer");
         assert_eq!(answer[16..20], [0; 4], "the kernel refused the firewall rules");
     }
+}
+
+/// The agent in a container never reports that a process has ended, so the demo must not wait for
+/// that.
+#[test]
+fn demo_finishes_in_a_container() {
+    let mut command = Command::new("unshare");
+    command.args(["--pid", "--fork", "--kill-child", "--mount-proc", binary(), "demo"]);
+    let output = command.output().expect("unshare starts");
+    assert!(output.status.success(), "{output:?}");
+
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(stdout.contains("not in the host's PID namespace"), "{stdout}");
+    assert!(stdout.contains("10 of 10 servers responded"), "{stdout}");
 }

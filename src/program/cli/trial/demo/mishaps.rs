@@ -3,6 +3,7 @@
 
 use anyhow::{Context as _, ensure};
 use portwarden_client::Ports;
+use portwarden_probes::processes::blind_spot;
 use portwarden_proto::{Reason, v1};
 use tokio::time::Instant;
 
@@ -42,7 +43,17 @@ pub async fn failed_start(cluster: &Cluster<'_>) -> anyhow::Result<String> {
 }
 
 /// A server dies together with its `run`, so that nobody releases its port.
+///
+/// An agent that cannot see all processes, as in a container, never reports that one has ended. The
+/// port would stay allocated, so the step is skipped there.
 pub async fn killed_server(cluster: &Cluster<'_>, server: Managed) -> anyhow::Result<String> {
+    if let Some(why) = blind_spot() {
+        return Ok(format!(
+            "Skipped: reclaiming the port of a killed server. The agent cannot prove here that a\n\
+             process has ended ({why})."
+        ));
+    }
+
     let held = cluster.wait_until_bound(&server).await?;
     let (name, port) = (&held.name, port_of(&held));
 
