@@ -14,6 +14,10 @@ use crate::cluster::Cluster;
 use crate::network::{Host, Network};
 use crate::spawned::Spawned;
 
+/// The flags with which `unshare` starts a program in a new PID namespace, as in a container. When
+/// that program ends, the kernel kills all other processes of the namespace.
+pub const NEW_PID_NAMESPACE: [&str; 4] = ["--pid", "--fork", "--kill-child", "--mount-proc"];
+
 pub struct RemoteHost {
     pub host: Host,
     gateway: Host,
@@ -36,11 +40,10 @@ impl RemoteHost {
         Spawned::start(cluster, format!("remote: {}", args.join(" ")), command)
     }
 
-    /// Like [`RemoteHost::cli`], in a new PID namespace, as in a container. When its first process
-    /// ends, the kernel kills all others.
+    /// Like [`RemoteHost::cli`], but in a [`NEW_PID_NAMESPACE`].
     pub fn contained(&self, cluster: &Cluster, args: &[&str]) -> Spawned {
         let mut command = self.host.command("unshare");
-        command.args(["--pid", "--fork", "--kill-child", "--mount-proc", binary()]);
+        command.args(NEW_PID_NAMESPACE).arg(binary());
         command.args(["--endpoints", &self.endpoints]).args(args);
         Spawned::start(cluster, format!("contained: {}", args.join(" ")), command)
     }

@@ -10,7 +10,7 @@ use portwarden_runner::cli::binary;
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::json::port;
 use portwarden_runner::network::{Host, Network};
-use portwarden_runner::remote::RemoteHost;
+use portwarden_runner::remote::{NEW_PID_NAMESPACE, RemoteHost};
 use portwarden_runner::spawned::{
     Spawned, as_child, foreign_listener, free_ports, is_child, server, wait_for_exec,
 };
@@ -213,7 +213,7 @@ fn publish_ports() {
 #[test]
 fn demo_finishes_in_a_container() {
     let mut command = Command::new("unshare");
-    command.args(["--pid", "--fork", "--kill-child", "--mount-proc", binary(), "demo"]);
+    command.args(NEW_PID_NAMESPACE).args([binary(), "demo"]);
     let output = command.output().expect("unshare starts");
     assert!(output.status.success(), "{output:?}");
 
