@@ -61,7 +61,8 @@ fn processes_in(dir: &TempDir) -> impl Iterator<Item = libc::pid_t> {
 }
 
 /// The id of a process's session, or `None` if the process has ended. The id is 0 if the session
-/// has its leader in another pid namespace, or never had one. rustix cannot return that value.
+/// was created in an outer PID namespace, or inherited from the kernel. This function uses libc,
+/// because the `Pid` of rustix cannot be 0.
 fn session_of(pid: libc::pid_t) -> Option<libc::pid_t> {
     // SAFETY: the call accesses no memory.
     let session = unsafe { libc::getsid(pid) };
@@ -101,8 +102,9 @@ fn demo_fails_if_a_port_is_granted_twice() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("was granted twice"), "{output:?}");
 }
 
-/// A node in a session of its own would starve on some busy machines, and on others it would escape
-/// the load of `.ci/run demo`.
+/// Linux can divide processor time among sessions (autogroups, see sched(7)). In sessions of their
+/// own, the nodes would then either starve in `.ci/run demo` or hardly be slowed down by its busy
+/// loops, depending on how that script was started.
 #[test]
 fn processes_of_the_demo_stay_in_its_session() {
     let mut demo = Demo::start(&["--replicas", "2"], &[]);

@@ -208,8 +208,8 @@ fn publish_ports() {
     }
 }
 
-/// The agent in a container never reports that a process has ended, so the demo must not wait for
-/// that.
+/// In a container, the agent never reports that a process has ended. The demo must therefore skip
+/// the step that waits for the port of a killed server.
 #[test]
 fn demo_finishes_in_a_container() {
     let mut command = Command::new("unshare");

@@ -45,7 +45,7 @@ pub async fn failed_start(cluster: &Cluster<'_>) -> anyhow::Result<String> {
 /// A server dies together with its `run`, so that nobody releases its port.
 ///
 /// An agent that cannot see all processes, as in a container, never reports that one has ended. The
-/// port would stay allocated, so the step is skipped there.
+/// port would never be reclaimed, so the demo skips this step there.
 pub async fn killed_server(cluster: &Cluster<'_>, server: Managed) -> anyhow::Result<String> {
     if let Some(why) = blind_spot() {
         return Ok(format!(

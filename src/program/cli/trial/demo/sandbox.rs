@@ -90,9 +90,10 @@ impl Sandbox {
         command.env("TOKIO_WORKER_THREADS", NODE_THREADS);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(&log)?);
 
-        // In a process group of its own, the process does not receive Ctrl-C. It must stay in this
-        // session: with autogroups (sched(7)), all threads of a new session would together get the
-        // share of one thread, which defeats `NODE_THREADS`.
+        // A new process group keeps Ctrl-C from reaching the process. A new session would do that
+        // too, but Linux can give each session a fixed share of processor time (autogroups, see
+        // sched(7)). A node would then gain nothing from `NODE_THREADS`. The drawback is that the
+        // whole demo has only one such share when other sessions are busy.
         command.process_group(0);
 
         let demo = getpid();
