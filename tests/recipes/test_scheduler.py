@@ -57,12 +57,15 @@ def test_version_that_fails_after_a_second_stops_no_server(site: Site) -> None:
     assert old <= {held.name for held in site.active()} & site.running()
 
 
-def test_pages_quote_the_example() -> None:
-    example = (ROOT / "examples/scheduler.py").read_text()
-    for page in ["README.md", "docs/guides/schedulers.md"]:
-        quotes = blocks((ROOT / page).read_text(), "python")
-        assert quotes
-        assert all(quote in example for quote in quotes)
+@pytest.mark.parametrize(
+    ("page", "example"),
+    [("schedulers.md", "scheduler.py"), ("supervision.md", "plain_scheduler.py")],
+)
+def test_page_quotes_its_example(page: str, example: str) -> None:
+    code = (ROOT / "examples" / example).read_text()
+    quotes = blocks((ROOT / "docs/guides" / page).read_text(), "python")
+    assert quotes
+    assert all(quote in code for quote in quotes)
 
 
 def test_page_tests_a_scheduler_with_dev(machine: Machine) -> None:

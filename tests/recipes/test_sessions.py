@@ -6,6 +6,8 @@ import json
 import re
 import shlex
 import shutil
+import subprocess
+from collections.abc import Callable
 
 from fleet import PYTHON
 from machine import HOMES, PROGRAMS, TIMEOUT, Machine, own_root_cgroup, wait_for
@@ -42,27 +44,51 @@ def test_readme_demo(machine: Machine) -> None:
     machine.replay(f"$ {demo}\n{output}$ {test}\n", r"\d+ of 10 servers failed")
 
 
-def test_readme_replicas_and_replaced_node(machine: Machine) -> None:
-    readme = sections("README.md")
-    _, start, race, crash = blocks(readme["Write a scheduler"])
-    [replace] = blocks(readme["Replace a node"])
+def with_prompts(script: str) -> str:
+    return re.sub(r"(?m)^(?=\S)", "$ ", script)
+
+
+def start_cluster_of_readme(machine: Machine) -> Client:
+    """Runs the README's commands and its first program, on which the later sessions build."""
+    start, program = blocks(sections("README.md")["Allocate, confirm and release"])
     (HOMES / "root/target").mkdir()
+    (HOMES / "root/hello.py").write_text(program)
     shutil.copytree(ROOT / "examples", HOMES / "root/examples")
     machine.stand_in("python3", f'exec {PYTHON} "$@"')
-    machine.replay(re.sub(r"(?m)^(?=\S)", "$ ", start))
+    machine.stand_in("pip", 'test "$*" = "install ./clients/python"')
+
+    machine.replay(with_prompts(start))
+    machine.replay("$ python3 hello.py\nServing HTTP on 127.0.0.1 port 20000 …\n")
     pw = machine.enter_context(Client("127.0.0.1:7601", timeout=TIMEOUT))
+    assert not any(held.fills_slot for held in pw.allocations())
+    return pw
 
-    def replay_with_pause(session: str, ports: list[int]) -> None:
-        def listed() -> list[int]:
-            return sorted(held.port() for held in pw.allocations() if held.state == "ACTIVE")
 
-        commands, resolve, output = session.partition("$ portwarden resolve")
-        machine.replay(commands)
-        wait_for(lambda: listed() == ports, f"servers listen on {ports}", interval=0.2)
-        machine.replay(resolve + output)
+def replay_with_pause(machine: Machine, session: str, is_done: Callable[[], bool]) -> None:
+    """Replays a session whose reader waits for a few seconds before `resolve`."""
+    commands, resolve, rest = session.partition("$ portwarden resolve")
+    machine.replay(commands)
+    wait_for(is_done, "the servers are ready", interval=0.2)
+    machine.replay(resolve + rest)
 
-    replay_with_pause(race, [20000, 20001, 20002])
-    replay_with_pause(crash, [20001, 20002, 20003])
+
+def active_ports(pw: Client) -> list[int]:
+    return sorted(held.port() for held in pw.allocations() if held.state == "ACTIVE")
+
+
+def test_readme_from_allocate_to_replaced_node(machine: Machine) -> None:
+    readme = sections("README.md")
+    race, crash = blocks(readme["Let `reconcile` do the rest"], "console")
+    start, replace = blocks(readme["Replace a node"])
+    pw = start_cluster_of_readme(machine)
+
+    replay_with_pause(machine, race, lambda: active_ports(pw) == [20001, 20002, 20003])
+    replay_with_pause(machine, crash, lambda: active_ports(pw) == [20002, 20003, 20004])
+    wait_for(lambda: not subprocess.check_output(["ss", "-Hltn"]), "all programs have ended")
+
+    machine.replay(with_prompts(start))
+    check = "portwarden status --check --members"
+    wait_for(lambda: machine.spawn(check, "root").wait() == 0, "the nodes have started")
     machine.replay(replace, RAFT_STATE, LAG_OR_TOKEN)
 
 
@@ -104,4 +130,8 @@ def test_jupyter_kernel_keeps_its_gpu_through_a_restart(machine: Machine) -> Non
 
 
 def test_page_on_own_supervision(machine: Machine) -> None:
-    machine.replay(sessions("docs/guides/supervision.md"))
+    race, end = blocks(sections("docs/guides/supervision.md")["Try it"])
+    pw = start_cluster_of_readme(machine)
+    replay_with_pause(machine, race, lambda: len(active_ports(pw)) == 3)
+    machine.replay(end)
+    wait_for(lambda: not pw.allocations(), "the servers have ended", interval=0.2)
