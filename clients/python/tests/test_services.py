@@ -69,7 +69,6 @@ def test_node_checks_the_budget(real: Client) -> None:
 def test_budget_is_sent_only_if_it_is_set(
     node: Fake, pw: Client, budget: dict[str, Any], sent: dict[str, int]
 ) -> None:
-    """A node of 0.9.0 refuses these fields."""
     node.answers["Allocator/Reconcile"].append(problem("invalid_argument"))
     with pytest.raises(InvalidRequest):
         pw.reconcile("llm", count=1, version="v1", claim=CLAIM, **budget)

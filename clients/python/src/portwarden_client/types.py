@@ -10,7 +10,8 @@ import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass
 from datetime import datetime, timedelta, timezone
-from typing import Any, Generic, Literal, NamedTuple, Optional, TypeVar
+from types import UnionType
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from ._durations import Duration, to_seconds
 from ._liveness import Stat, local_handle
@@ -27,9 +28,6 @@ Discovery = Literal["LISTED", "FALLBACK", "HIDDEN", ""]
 """Whether an instance should get requests: yes, only if no other is `LISTED`, or no."""
 WorkerPhase = Literal["READY", "CORDONED", "DRAINING", "LOST", "UNVERIFIED", ""]
 """The phase of a worker. It is empty only if the cluster has not sent the object."""
-
-# The annotations of responses are evaluated at run time, so they must be valid in Python 3.9.
-# ruff: noqa: UP045
 
 _UNITS = {unit: 1000**power for power, unit in enumerate(["", "K", "M", "G", "T"])}
 _UNITS.update({f"{unit}I": 1024**power for power, unit in enumerate(["", "K", "M", "G", "T"])})
@@ -360,7 +358,7 @@ class Liveness:
 
     boot_id: str = ""
     """The content of `/proc/sys/kernel/random/boot_id` on the worker, without the newline."""
-    process: Optional[Process] = None
+    process: Process | None = None
     cgroup: str = ""
     """A path below the root of the cgroup file system."""
     container: str = ""
@@ -415,14 +413,14 @@ class Allocation:
     """The host memory that is reserved for the instance."""
     cpus: int = 0
     program: str = ""
-    stop: Optional[Stop] = None
+    stop: Stop | None = None
     """Set once the instance was asked to end. End it, and then release the allocation."""
     owner: str = ""
     """The caller or team whose quota counts the allocation."""
     preemptible: bool = False
     time_ms: int = 0
     """The time limit. 0: none."""
-    remaining_ms: Optional[int] = None
+    remaining_ms: int | None = None
     """The part of the limit that was left when the node sent the allocation. None: no limit."""
     priority: int = 0
     notice: str = ""
@@ -430,7 +428,7 @@ class Allocation:
     slot: str = ""
     worker_lost: bool = False
     """The worker is `LOST`: the instance may have died with its machine, or may still run."""
-    liveness: Optional[Liveness] = None
+    liveness: Liveness | None = None
     """The handle from `confirm`. After a takeover, it identifies the instance to supervise."""
     uncollected: bool = False
     """The grant still waits for its `portwarden run`, so no program uses it."""
@@ -442,7 +440,7 @@ class Allocation:
     """The ports on which the instance listens, but not at `address`."""
     holder: dict[str, Any] = field(default_factory=dict)
     """The API's `Holder`, such as `{"hold": {}}`. Empty if a scheduler supervises the instance."""
-    unhealthy: Optional[Unhealthy] = None
+    unhealthy: Unhealthy | None = None
     """Set while the instance fails the checks of `run --ready`, or by `set_health`."""
     confirmed: bool = False
     """The allocation is `BOUND`, or was so before it lingered."""
@@ -513,7 +511,7 @@ class Obstacle:
     name: str = ""
     """The server or the waiting request. Like `worker`, it can be empty."""
     worker: str = ""
-    exit_code: Optional[int] = None
+    exit_code: int | None = None
     """It is set if a start has failed because the server has exited."""
     message: str = ""
     """The fact as a sentence for people."""
@@ -570,7 +568,7 @@ class WaitingRequest:
     gpus: int = 0
     ports: int = 0
     time_ms: int = 0
-    starts_in_ms: Optional[int] = None
+    starts_in_ms: int | None = None
     """An estimate of the time until the grant. None: unknown."""
     cpus: int = 0
     memory_bytes: int = 0
@@ -583,19 +581,19 @@ class WaitingRequest:
 class Quota:
     """Limits what an owner holds. None: the limit of the default quota applies, if it has one."""
 
-    gpus: Optional[int] = None
-    gpu_memory_bytes: Optional[int] = None
-    ports: Optional[int] = None
-    max_priority: Optional[int] = None
-    max_waiting: Optional[int] = None
-    max_time_ms: Optional[int] = None
+    gpus: int | None = None
+    gpu_memory_bytes: int | None = None
+    ports: int | None = None
+    max_priority: int | None = None
+    max_waiting: int | None = None
+    max_time_ms: int | None = None
     """The default and the maximum for the time limit of later grants with GPUs. 0: no limit."""
-    max_idle_ms: Optional[int] = None
+    max_idle_ms: int | None = None
     """The time for which GPUs may be idle before a waiting request can have them. 0: no limit."""
-    max_grace_ms: Optional[int] = None
+    max_grace_ms: int | None = None
     """The `grace_ms` of a stop by the cluster."""
-    cpus: Optional[int] = None
-    memory_bytes: Optional[int] = None
+    cpus: int | None = None
+    memory_bytes: int | None = None
 
     def _message(self) -> dict[str, Any]:
         return {_camel_case(name): value for name, value in vars(self).items() if value is not None}
@@ -743,11 +741,11 @@ class Event:
     type: str = ""
     """`kind` in lower case."""
     revision: int = 0
-    allocation: Optional[Allocation] = None
+    allocation: Allocation | None = None
     """The allocation after the change. For `RELEASED` and `RECLAIMED`, its state is `ENDED`."""
-    worker: Optional[Worker] = None
-    lease: Optional[LeaseInfo] = None
-    waiting: Optional[WaitingRequest] = None
+    worker: Worker | None = None
+    lease: LeaseInfo | None = None
+    waiting: WaitingRequest | None = None
     """The request, for `QUEUED`, `QUEUE_CHANGED` and `DEQUEUED`."""
     reason: str = ""
     by: str = ""
@@ -812,7 +810,7 @@ class HistoryEnd:
     """`released`, `forced`, or why the cluster reclaimed it, such as `gone`."""
     reason: str = ""
     by: str = ""
-    exit_code: Optional[int] = None
+    exit_code: int | None = None
     is_upper_bound: bool = False
     """The holder did not report this end, so the instance may have ended long before `at_ms`."""
     lost_worker_removed: bool = False
@@ -835,9 +833,9 @@ class HistoryRecord:
     ports: list[PortPeriod] = field(default_factory=list)
     requested_at_ms: int = 0
     granted_at_ms: int = 0
-    end: Optional[HistoryEnd] = None
+    end: HistoryEnd | None = None
     """None: the allocation still exists."""
-    stop: Optional[Stop] = None
+    stop: Stop | None = None
     array: str = ""
 
 
@@ -938,10 +936,6 @@ class Listing(list[T]):
 
 def decode(cls: type[T], message: Mapping[str, Any]) -> T:
     """Converts a message in protobuf JSON to a data class. Unknown fields are ignored."""
-    # The default of an absent fact would show a filled slot as empty.
-    if (cls is Allocation and "state" not in message) or (cls is Event and "kind" not in message):
-        raise ValueError("this client needs nodes of 0.8.0 or later; upgrade all nodes")
-
     values = {}
     for name, key, convert in _fields(typing.cast(Any, cls)):
         value = message.get(key)
@@ -973,7 +967,7 @@ def _converter(hint: Any) -> Callable[[Any], Any] | None:
         return lambda items: {int(key): value for key, value in items.items()}
     if origin is dict:
         return dict  # a copy, because several calls can share one response
-    if origin is typing.Union:
+    if origin in (typing.Union, UnionType):
         return _converter(arguments[0])
     if is_dataclass(hint):
         return functools.partial(decode, typing.cast(type[Any], hint))

@@ -41,7 +41,7 @@ class ServiceCalls(ClientState[E]):
           as a replacement. The default is 60 s.
         - `max_surge` is the most servers above `count` during a rollout or a drain, and
           `max_unavailable` the most working servers that these take away below it. Both are 1 by
-          default, and only one can be 0. To set them, you need nodes of 0.10.0.
+          default, and only one can be 0.
         - `stop_all` stops all servers, and needs no other argument than `service`. Repeat the call
           until the progress is `complete`.
 
