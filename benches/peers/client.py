@@ -3,7 +3,8 @@
 client.py sync|asyncio ENDPOINT PREFIX WORKERS CALLERS SECONDS
 
 The callers share one client, and use the workers PREFIXw0, PREFIXw1, ... in turn. The output has
-the format of `portwarden bench -o json`. A failed call ends the program.
+the format of `portwarden bench -o json`, with the client's processor time for one call. A failed
+call ends the program. With an empty ENDPOINT, the client reads its settings from the environment.
 """
 
 import asyncio
@@ -13,13 +14,13 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from time import perf_counter
+from time import perf_counter, process_time
 
 from portwarden_client import AsyncClient, Claim, Client, Ports
 
 WARM_UP_SECONDS = 0.25
 
-api, endpoint, prefix = sys.argv[1:4]
+api, endpoint, prefix = sys.argv[1], sys.argv[2] or None, sys.argv[3]
 workers, callers, seconds = int(sys.argv[4]), int(sys.argv[5]), float(sys.argv[6])
 numbers = itertools.count()
 latencies_ms: list[float] = []
@@ -62,12 +63,12 @@ def phases() -> Iterator[float]:
     """Yields the durations of the warm-up and of the measurement, and then prints the result."""
     yield min(WARM_UP_SECONDS, seconds)
     latencies_ms.clear()
-    began = perf_counter()
+    began, used = perf_counter(), process_time()
     yield seconds
-    print(json.dumps(report(perf_counter() - began)))
+    print(json.dumps(report(perf_counter() - began, process_time() - used)))
 
 
-def report(seconds: float) -> dict[str, object]:
+def report(seconds: float, processor_seconds: float) -> dict[str, object]:
     ms, calls = sorted(latencies_ms), len(latencies_ms)
     percentiles = {f"p{percent}_ms": ms[calls * percent // 100] for percent in (50, 90, 99)}
     return {
@@ -77,6 +78,7 @@ def report(seconds: float) -> dict[str, object]:
         "operations": calls,
         "operations_per_second": calls / seconds,
         "ports_per_second": calls / 2 / seconds,
+        "processor_us_per_call": processor_seconds / calls * 1e6,
         "errors": 0,
         "latency": {"all": {"calls": calls, "max_ms": ms[-1], **percentiles}},
     }

@@ -8,6 +8,7 @@ from fake import Fake, running
 from nodes import BINARY
 
 from portwarden_client import Client
+from portwarden_client._transport.names import shared_name
 
 
 @pytest.fixture(autouse=True)
@@ -20,6 +21,11 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("PORTWARDEN_CLIENT_CONFIG", str(file))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return file
+
+
+@pytest.fixture(autouse=True)
+def forget_addresses() -> None:
+    shared_name.cache_clear()
 
 
 @pytest.fixture

@@ -338,7 +338,7 @@ def running(*fakes: Fake) -> Iterator[None]:
     try:
         yield
     finally:
-        for fake, thread in zip(fakes, threads):
+        for fake, thread in zip(fakes, threads, strict=True):
             fake.has_stopped.set()
             fake.server.shutdown()
             thread.join()

@@ -32,7 +32,6 @@ from portwarden_client import (
     Unavailable,
     WorkerNotReady,
 )
-from portwarden_client._transport.runtime import BlockingTransport
 
 WEB = Claim("web", ports=[Ports("http")])
 
@@ -146,10 +145,11 @@ def test_silent_endpoint_costs_no_attempt(node: Fake) -> None:
 
 @pytest.mark.usefixtures("patient")
 def test_every_address_of_a_name_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def resolve(transport: BlockingTransport, host: str, port: int) -> list[str]:
-        return ["127.0.0.1", "127.0.0.2"]
+    def getaddrinfo(host: str, port: int, **_: object) -> list[tuple[object, ...]]:
+        hosts = ["127.0.0.1", "127.0.0.2"] if host == "localhost" else [host]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (one, port)) for one in hosts]
 
-    monkeypatch.setattr(BlockingTransport, "resolve", resolve)
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         port = silent.getsockname()[1]
         node = Fake(address=("127.0.0.2", port))
@@ -388,10 +388,3 @@ def test_allocate_does_not_wait_for_the_port_of_another_instance(node: Fake, pw:
     node.answers["Allocator/Allocate"].append(closing(kept_for="sibling"))
     with pytest.raises(NoCapacity):
         pw.allocate(Claim("web", [Ports(number=40007)]))
-
-
-def test_node_that_states_no_facts_is_reported_as_too_old(node: Fake) -> None:
-    node.held["web"] = {"name": "web", "token": "2", "slot": "web"}
-
-    with Client(node.url, timeout=1) as pw, pytest.raises(Unavailable, match="upgrade all nodes"):
-        pw.get("web")

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import os
 import socket
+import ssl
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -11,11 +14,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake import Fake
+from fake import LOST_RESPONSE, Fake
 
 from portwarden_client import AsyncClient, Client, Unavailable
-from portwarden_client._transport import http, pool, runtime
-from portwarden_client._transport.http import Broken, NotSent, Reply, Server
+from portwarden_client._members.affinity import is_closed_on_loopback
+from portwarden_client._transport import asynchronous, blocking, pool, runtime
+from portwarden_client._transport.http import Broken, Limits, NotSent, Reply, Server
 from portwarden_client._transport.runtime import AsyncTransport, BlockingTransport, Lane, run
 
 
@@ -29,7 +33,7 @@ class Poster:
 
     async def post(self, limit: float = 60) -> Reply:
         path = "/portwarden.v1.Queue/List"
-        work = self._transport.post(self.server, path, {}, b"{}", limit)
+        work = self._transport.post(self.server, path, {}, b"{}", Limits(limit, limit))
         return await (asyncio.to_thread(run, work) if self._is_blocking else work)
 
     async def wait_for_turn(
@@ -54,8 +58,9 @@ class Poster:
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http, "CONNECT_TIMEOUT", 60)
-    monkeypatch.setattr(http.LIMITS, "keepalive_expiry", 600)
+    for module in blocking, asynchronous:
+        monkeypatch.setattr(module, "CONNECT_TIMEOUT", 60)
+        monkeypatch.setattr(module, "IDLE_TIMEOUT", 600)
     monkeypatch.setattr(pool, "IDLE_TIMEOUT", 600)
 
 
@@ -168,6 +173,8 @@ def test_closed_or_overdue_connection_is_not_reused(
     async def test() -> None:
         await poster.post()
         accepted[0].shutdown(socket.SHUT_WR)
+        if not is_blocking:
+            await wait_until_closed(accepted[0])  # the event loop needs a turn to notice
         await poster.post()
         node.stalled_method = "List"
         with pytest.raises(Broken, match="no response in time"):
@@ -207,7 +214,8 @@ OK = b"HTTP/1.1 200 OK\r\n"
         (b"HTTP/1.1 100 Continue\r\n\r\n" + OK + b"Content-Length: 2\r\n\r\n{}", True),
         (OK + b"Transfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n", False),
         (OK + b"Content-Length: 3\r\n\r\n{}", False),
-        (OK, False),
+        (b"HTTP/1.1 2", False),
+        (b"", False),
         (b"SSH-2.0\r\n", False),
     ],
 )
@@ -299,9 +307,99 @@ def test_refused_connection_is_the_cause(node: Fake, is_blocking: bool, host: st
             closed.bind(("127.0.0.1", 0))
             poster.server = Server(f"{host}:{closed.getsockname()[1]}")
             await poster.post()
-        assert isinstance(error.value.__cause__, ConnectionRefusedError)
+        assert is_closed_on_loopback(poster.server.authority, error.value)
 
     poster.run(test)
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+@pytest.mark.parametrize("earlier_requests", [0, 1])
+def test_request_without_a_response_is_not_repeated(
+    node: Fake, is_blocking: bool, earlier_requests: int
+) -> None:
+    poster = Poster(node, is_blocking)
+
+    async def test() -> None:
+        for _ in range(earlier_requests):
+            await poster.post()
+        node.answers["Queue/List"].append(LOST_RESPONSE)
+        with pytest.raises(Broken):
+            await poster.post()
+        assert len(node.requests) == earlier_requests + 1
+
+    poster.run(test)
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_request_without_a_connection_is_not_sent(node: Fake, is_blocking: bool) -> None:
+    poster = Poster(node, is_blocking)
+
+    async def test() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            endpoint = f"127.0.0.1:{silent.getsockname()[1]}"
+            poster.server = Server(endpoint, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+            with pytest.raises(NotSent, match="no connection in time"):
+                await poster.post(limit=0.1)
+
+        for endpoint in ["a..b:1", "[:1", "127.0.0.1:99999"]:
+            poster.server = Server(endpoint)
+            with pytest.raises(NotSent):
+                await poster.post()
+
+    poster.run(test)
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_proxies_and_redirects_are_ignored(
+    node: Fake, is_blocking: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def redirect(handler: Any, *_: object) -> None:
+        handler.wfile.write(b"HTTP/1.1 307 \r\nLocation: /\r\nContent-Length: 0\r\n\r\n")
+
+    monkeypatch.setattr(node.server.RequestHandlerClass, "respond", redirect)
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
+    monkeypatch.setenv("no_proxy", "")
+    poster = Poster(node, is_blocking)
+
+    async def test() -> None:
+        assert (await poster.post()).status == 307
+
+    poster.run(test)
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+def test_fork_leaves_the_connections_of_an_event_loop_alone(
+    node: Fake, accepted: list[Any]
+) -> None:
+    async def main() -> None:
+        async with AsyncClient(node.url, timeout=60) as pw:
+            await pw.workers()
+            child = os.fork()
+            if child == 0:
+                gc.collect()
+                os._exit(0)
+
+            os.waitpid(child, 0)
+            await pw.workers()
+        assert len(accepted) == 1
+
+    asyncio.run(main())
+
+
+@pytest.mark.filterwarnings("ignore:unclosed (<socket.socket|transport):ResourceWarning")
+def test_client_moves_to_another_event_loop_silently(
+    node: Fake, caplog: pytest.LogCaptureFixture
+) -> None:
+    pw = AsyncClient(node.url, timeout=60)
+
+    async def call_and_close() -> None:
+        async with pw:
+            assert await pw.workers()
+
+    assert asyncio.run(pw.workers())
+    asyncio.run(call_and_close())
+    gc.collect()
+    assert not caplog.records
 
 
 def test_stream_survives_a_cancelled_read(tmp_path: Path) -> None:
@@ -317,7 +415,7 @@ def test_stream_survives_a_cancelled_read(tmp_path: Path) -> None:
             writer.write(b"late")
             writer.close()
 
-        session = http.AsyncSession(server)
+        session = asynchronous.AsyncSession(server)
         async with await asyncio.start_unix_server(respond, server.socket):
             await session.open_stream("/", {}, 60)
             with pytest.raises(asyncio.TimeoutError):
@@ -336,7 +434,8 @@ def test_cancellation_is_never_lost(node: Fake) -> None:
         for turns in range(1, 40):
             transport = AsyncTransport()
             path = "/portwarden.v1.Queue/List"
-            call = asyncio.create_task(transport.post(Server(node.endpoint), path, {}, b"{}", 60))
+            post = transport.post(Server(node.endpoint), path, {}, b"{}", Limits(60, 60))
+            call = asyncio.create_task(post)
             for _ in range(turns):
                 await asyncio.sleep(0)
 

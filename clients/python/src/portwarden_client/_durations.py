@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import re
 from datetime import timedelta
-from typing import Union
 
-Duration = Union[float, str, timedelta]
+Duration = float | str | timedelta
 """Seconds, a `timedelta`, or a text such as `90s`, `4h` or `1d 12h`."""
 
 _SPELLINGS = {

@@ -234,7 +234,9 @@ def _request(
 ) -> tuple[list[Claim], dict[str, Any]]:
     """Returns the claims, with a new uid for each one that has none, and the request for them."""
     named = [_with_uid(claim) for claim in claims]
-    messages = [one._message(0 if given.uid else revision) for given, one in zip(claims, named)]
+    messages = [
+        one._message(0 if given.uid else revision) for given, one in zip(claims, named, strict=True)
+    ]
     return named, {"claims": messages, **options}
 
 

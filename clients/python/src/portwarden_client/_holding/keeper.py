@@ -16,7 +16,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from typing import Generic, TypeVar, Union
+from typing import Generic, TypeVar
 
 from .._members.endpoints import Rotation
 from .._transport.call import ATTEMPT_TIMEOUT, LEASE_KEEP_ALIVE, Caller
@@ -24,7 +24,7 @@ from .._transport.runtime import WAIT_MAX, Transport
 from .._transport.status import NotDone, Uncertain
 from ..errors import Refused, Unavailable
 
-E = TypeVar("E", bound=Union[threading.Event, asyncio.Event])
+E = TypeVar("E", bound=threading.Event | asyncio.Event)
 
 log = logging.getLogger("portwarden_client")
 
@@ -174,7 +174,7 @@ class Keeper(Generic[E]):
         response = await self._caller.attempt(endpoint, LEASE_KEEP_ALIVE, request, limit)
         if [renewal.id for renewal in response.renewals] != [lease.id for lease in due]:
             raise Uncertain("the response does not match the request")
-        for lease, renewal in zip(due, response.renewals):
+        for lease, renewal in zip(due, response.renewals, strict=True):
             self._apply(lease, sent_at, renewal.ttl_ms)
 
     def _apply(self, lease: Lease[E], sent_at: float, ttl_ms: int) -> bool:

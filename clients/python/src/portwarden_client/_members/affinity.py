@@ -10,7 +10,6 @@ from __future__ import annotations
 import enum
 import ipaddress
 from collections.abc import Sequence
-from typing import Union
 from urllib.parse import urlsplit
 
 from .replaced import ReplacedClusters
@@ -26,7 +25,7 @@ class Found(enum.Enum):
     UNKNOWN = enum.auto()
 
 
-Finding = Union[Found, str]
+Finding = Found | str
 """The result of probing one endpoint. A string is the id of another cluster."""
 
 

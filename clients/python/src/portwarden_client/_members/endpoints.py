@@ -7,6 +7,7 @@ that were removed. It stays with the endpoint that last answered.
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import random
 import time
@@ -134,12 +135,22 @@ class Endpoints:
 
     def names(self) -> list[tuple[str, int]]:
         """Returns the configured DNS names with their ports."""
-        urls = [urlsplit(f"//{endpoint}") for endpoint in self.configured if not self.socket]
-        return [
-            (url.hostname, url.port)
-            for url in urls
-            if url.hostname and url.port and not is_address(url.hostname)
-        ]
+        return [] if self.socket else _names(self.configured)
+
+    def member_names(self) -> list[tuple[str, int]]:
+        """Returns the DNS names of all endpoints with their ports."""
+        return [] if self.socket else _names(self._all)
+
+
+def _names(endpoints: list[str]) -> list[tuple[str, int]]:
+    names = []
+    for endpoint in endpoints:
+        # The member list can contain any text.
+        with contextlib.suppress(ValueError):
+            url = urlsplit(f"//{endpoint}")
+            if url.hostname and url.port and not is_address(url.hostname):
+                names.append((url.hostname, url.port))
+    return names
 
 
 def is_address(host: str) -> bool:

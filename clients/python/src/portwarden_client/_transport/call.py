@@ -12,6 +12,7 @@ import enum
 import functools
 import json
 import logging
+import math
 import time
 import uuid
 from collections.abc import AsyncIterator
@@ -37,7 +38,8 @@ from ..types import (
     decode,
 )
 from .credentials import Credentials
-from .http import Broken, NotSent, Reply, Server
+from .http import Broken, Limits, NotSent, Reply, Server
+from .names import shared_name
 from .runtime import Lane, Transport, Work
 from .status import NotDone, NotFromNode, OtherCluster, Replaced, Uncertain, read_reply
 
@@ -299,8 +301,10 @@ class Caller(Generic[E]):
                     left = deadline - time.monotonic()
                     share = max(left / rotation.shares, TURN_TIME_MIN)
                     limit = min(share, left, ATTEMPT_TIMEOUT) + delay
+                    # A large page can take longer on a slow network, as long as it keeps arriving.
+                    total = left + delay if method.effect is Effect.READ else limit
                     response = await self.attempt(
-                        rotation.endpoint, method, request, limit, request_id
+                        rotation.endpoint, method, request, limit, request_id, total
                     )
             except _NoTurn:
                 failures[""] = "the other calls of this client have left no time for this one"
@@ -361,13 +365,18 @@ class Caller(Generic[E]):
         request: dict[str, Any],
         limit: float,
         request_id: str = "",
+        total: float | None = None,
     ) -> T:
-        """Sends a request to one endpoint, once. Raises `NotDone`, `Uncertain` or `Refused`."""
+        """Sends a request to one endpoint, once. Raises `NotDone`, `Uncertain` or `Refused`.
+
+        `limit` applies to the whole attempt. With a longer `total`, it applies only to each wait.
+        """
         if limit <= 0:
             raise NotDone("no time was left to send the request")
 
         try:
-            message = await self._send(endpoint, method.path, request, limit, request_id)
+            limits = Limits(limit, total or limit)
+            message = await self._send(endpoint, method.path, request, limits, request_id)
             return _decode_response(method, message)
         except (NotDone, Uncertain) as error:
             # A node that requests a pause is only busy, and new connections would add to its load.
@@ -377,19 +386,19 @@ class Caller(Generic[E]):
             raise
 
     async def _send(
-        self, endpoint: str, path: str, request: Message, limit: float, request_id: str
+        self, endpoint: str, path: str, request: Message, limits: Limits, request_id: str
     ) -> Message:
         headers = {
             **self.headers(),
             "Content-Type": "application/json",
             "Connect-Protocol-Version": "1",
-            "Connect-Timeout-Ms": str(max(int(limit * 1000), 1)),
+            "Connect-Timeout-Ms": str(max(int(limits.wait * 1000), 1)),
             "X-Request-Id": request_id or str(uuid.uuid4()),
         }
 
         server, body = self.server(endpoint), json.dumps(request).encode()
         try:
-            reply = await self.transport.post(server, PATH_PREFIX + path, headers, body, limit)
+            reply = await self.transport.post(server, PATH_PREFIX + path, headers, body, limits)
         except (NotSent, Broken) as error:
             self.endpoints.record(endpoint, False)
             raise (NotDone if isinstance(error, NotSent) else Uncertain)(str(error)) from error
@@ -444,15 +453,17 @@ class Caller(Generic[E]):
         left = deadline - time.monotonic()
         limit = min(left / 2 if rotation.saves_time_to_reconnect else left, ATTEMPT_TIMEOUT)
         asks: list[Work[str]]
-        asks = [functools.partial(self._ask, one, limit, why) for one in rotation.untried]
+        asks = [functools.partial(self._ask, one, limit, deadline, why) for one in rotation.untried]
         if self.endpoints.saved_members().endpoints:
-            asks.append(self._ask_saved_members)
+            asks.append(functools.partial(self._ask_saved_members, deadline))
         if self.endpoints.names():
-            asks.append(self._ask_addresses)
+            asks.append(functools.partial(self._ask_addresses, deadline))
         if len(asks) == rotation.size == 1 and self.endpoints.has_members:
             return  # there is no other endpoint
 
-        found = await (asks[0]() if len(asks) == 1 else self.transport.first(asks, NEXT_AFTER))
+        # Each endpoint is asked before the deadline, also if all earlier ones hang.
+        delay = max(min(NEXT_AFTER, left / len(asks)), 0)
+        found = await (asks[0]() if len(asks) == 1 else self.transport.first(asks, delay))
         if found is None:
             reason = why.pop(rotation.endpoint, "no response in time")
             if failures is not None:
@@ -465,13 +476,19 @@ class Caller(Generic[E]):
             raise NotDone("the endpoint answered too late")
 
     async def _ask(
-        self, endpoint: str, limit: float, why: dict[str, str], cluster_id: str = ""
+        self,
+        endpoint: str,
+        limit: float,
+        deadline: float,
+        why: dict[str, str],
+        cluster_id: str = "",
     ) -> str | None:
         """Asks an endpoint for the members. Returns the endpoint if it answers.
 
         `cluster_id`: the endpoint counts only if it belongs to this cluster or its successor.
         """
         request = {"endpointsOnly": True}
+        limit = min(limit, deadline - time.monotonic())
         try:
             response = await self.attempt(endpoint, MEMBERS, request, limit)
         except (NotDone, Uncertain, errors.Refused, RuntimeError) as error:
@@ -486,6 +503,9 @@ class Caller(Generic[E]):
         if not self.endpoints.set_members(Members(response.cluster_id, members)):
             why[endpoint] = OTHER_CLUSTER
             return None
+
+        for name, port in self.endpoints.member_names():
+            shared_name(name, port).prefetch()
         return endpoint
 
     async def _switch_if_gone(self, deadline: float) -> None:
@@ -516,26 +536,29 @@ class Caller(Generic[E]):
             log.info("cluster %s is gone; switching to cluster %s", own.cluster_id, new)
             self.endpoints.switch_cluster(new)
 
-    async def _ask_saved_members(self) -> str | None:
+    async def _ask_saved_members(self, deadline: float) -> str | None:
         saved = self.endpoints.saved_members()
         asks = [
-            functools.partial(self._ask, endpoint, OTHERS_TIMEOUT, {}, saved.cluster_id)
+            functools.partial(self._ask, endpoint, OTHERS_TIMEOUT, deadline, {}, saved.cluster_id)
             for endpoint in saved.endpoints
         ]
         return await self.transport.first(asks, 0.01)
 
-    async def _ask_addresses(self) -> str | None:
+    async def _ask_addresses(self, deadline: float) -> str | None:
         """Asks each address of the configured names. Connections to a name use only one of them."""
         asks = []
         for name, port in self.endpoints.names():
+            limit = min(deadline - time.monotonic(), ATTEMPT_TIMEOUT)
             try:
-                hosts = await self.transport.resolve(name, port)
+                addresses = await self.transport.resolve(name, port, limit)
             except OSError:
                 continue
+
+            hosts = [address[0] for _, address in addresses]
             for host in hosts if len(hosts) > 1 else []:
-                endpoint = f"{host}:{port}"
+                endpoint = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
                 self.endpoints.server_names[endpoint] = name
-                asks.append(functools.partial(self._ask, endpoint, OTHERS_TIMEOUT, {}))
+                asks.append(functools.partial(self._ask, endpoint, OTHERS_TIMEOUT, deadline, {}))
         return await self.transport.first(asks, 0.01)
 
     def answered(self, rotation: Rotation) -> None:
@@ -548,7 +571,7 @@ class Caller(Generic[E]):
                 self.transport.start(lambda: self._refresh_members(endpoint))
 
     async def _refresh_members(self, endpoint: str) -> None:
-        await self._ask(endpoint, ATTEMPT_TIMEOUT, {})
+        await self._ask(endpoint, ATTEMPT_TIMEOUT, math.inf, {})
 
 
 def _decode_response(method: Method[T], message: Message) -> T:

@@ -1,7 +1,7 @@
 """Keeps one session for each server, and replaces it after a failure.
 
-httpx cannot stop reusing the connections of a session. So later requests get a new session, and
-the old one is closed after its last request.
+A session cannot stop reusing its connections. So later requests get a new session, and the old one
+is closed after its last request.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from .http import IDLE_TIMEOUT, Reply, Server, Session
+from .http import IDLE_TIMEOUT, Limits, Reply, Server, Session
 
 RECONNECT_INTERVAL = 1.0
 """Minimum time between two replacements of connections that still work."""
@@ -35,15 +35,11 @@ class Pool:
         self._is_closed = False
 
     async def post(
-        self, server: Server, path: str, headers: dict[str, str], body: bytes, limit: float
+        self, server: Server, path: str, headers: dict[str, str], body: bytes, limits: Limits
     ) -> Reply:
         entry = self._begin_request(server)
         try:
-            return await entry.session.post(path, headers, body, limit)
-        except BaseException as error:
-            # After a cancellation or Ctrl-C, httpx may keep the connection as busy for ever.
-            entry.is_retired |= not isinstance(error, Exception)
-            raise
+            return await entry.session.post(path, headers, body, limits)
         finally:
             with self._lock:
                 entry.in_flight -= 1

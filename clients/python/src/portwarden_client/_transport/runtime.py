@@ -13,14 +13,15 @@ import enum
 import functools
 import math
 import queue
-import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, Literal, Optional, Protocol, TypeVar, cast
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from typing import Any, Literal, Protocol, TypeVar, cast
 
-from .http import AsyncSession, BlockingSession, Reply, Server, Session
+from . import blocking
+from .http import Limits, Reply, Server, Session
+from .names import Address
 from .pool import Pool
 
 if sys.version_info >= (3, 11):
@@ -31,7 +32,7 @@ else:
 
 T = TypeVar("T")
 E_co = TypeVar("E_co", covariant=True)
-Work = Callable[[], Coroutine[Any, Any, Optional[T]]]
+Work = Callable[[], Coroutine[Any, Any, T | None]]
 Background = Callable[[], Coroutine[Any, Any, None]]
 
 TURNS_MAX = 16
@@ -52,7 +53,7 @@ class Transport(Protocol[E_co]):
     """`E_co` is the type of events: `threading.Event` or `asyncio.Event`."""
 
     async def post(
-        self, server: Server, path: str, headers: dict[str, str], body: bytes, limit: float
+        self, server: Server, path: str, headers: dict[str, str], body: bytes, limits: Limits
     ) -> Reply:
         """Sends a request on a connection of the pool. Raises `NotSent` or `Broken`."""
 
@@ -66,8 +67,8 @@ class Transport(Protocol[E_co]):
     def session(self, server: Server) -> Session:
         """Returns a new session outside the pool, for a stream."""
 
-    async def resolve(self, host: str, port: int) -> list[str]:
-        """Returns the addresses of a host name."""
+    async def resolve(self, host: str, port: int, limit: float) -> Sequence[Address]:
+        """Returns the addresses of a host name, or raises `OSError`."""
 
     async def first(self, works: Iterable[Work[T]], delay: float) -> T | None:
         """Returns the first result of these works that is not `None`.
@@ -101,12 +102,6 @@ def run(work: Coroutine[Any, Any, T]) -> T:
     except StopIteration as returned:
         return cast(T, returned.value)
     raise RuntimeError("the blocking client cannot wait for an event loop")
-
-
-def _hosts(found: Iterable[tuple[Any, ...]]) -> list[str]:
-    """Returns the addresses in a result of `getaddrinfo`, as they stand in a URL."""
-    hosts = [str(address[0]) for *_, address in found]
-    return [f"[{host}]" if ":" in host else host for host in dict.fromkeys(hosts)]
 
 
 class _Turns:
@@ -148,13 +143,13 @@ class BlockingTransport:
 
     def reset(self) -> None:
         self._woken = threading.Event()
-        self._pool = Pool(BlockingSession)
+        self._pool = Pool(blocking.BlockingSession)
         self._turns = {lane: _Turns() for lane in Lane}
 
     async def post(
-        self, server: Server, path: str, headers: dict[str, str], body: bytes, limit: float
+        self, server: Server, path: str, headers: dict[str, str], body: bytes, limits: Limits
     ) -> Reply:
-        return await self._pool.post(server, path, headers, body, limit)
+        return await self._pool.post(server, path, headers, body, limits)
 
     def retire(self, authority: str, has_responded: bool) -> None:
         self._pool.retire(authority, has_responded)
@@ -163,10 +158,10 @@ class BlockingTransport:
         return self._turns[lane].wait(limit)
 
     def session(self, server: Server) -> Session:
-        return BlockingSession(server)
+        return blocking.BlockingSession(server)
 
-    async def resolve(self, host: str, port: int) -> list[str]:
-        return _hosts(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+    async def resolve(self, host: str, port: int, limit: float) -> Sequence[Address]:
+        return blocking.resolve(host, port, limit)
 
     async def first(self, works: Iterable[Work[T]], delay: float) -> T | None:
         results: queue.SimpleQueue[T | None] = queue.SimpleQueue()
@@ -223,18 +218,22 @@ class AsyncTransport:
     _turns: dict[Lane, asyncio.Semaphore]
 
     def __init__(self) -> None:
+        # aiohttp would double the time of the import for a program that needs only `Client`.
+        from . import asynchronous
+
+        self._new_session, self._resolve = asynchronous.AsyncSession, asynchronous.resolve
         self.reset()
 
     def reset(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._pool = Pool(AsyncSession)
+        self._pool = Pool(self._new_session)
 
     async def post(
-        self, server: Server, path: str, headers: dict[str, str], body: bytes, limit: float
+        self, server: Server, path: str, headers: dict[str, str], body: bytes, limits: Limits
     ) -> Reply:
         self._use_running_loop()
-        return await self._pool.post(server, path, headers, body, limit)
+        return await self._pool.post(server, path, headers, body, limits)
 
     def retire(self, authority: str, has_responded: bool) -> None:
         self._pool.retire(authority, has_responded)
@@ -258,11 +257,10 @@ class AsyncTransport:
             self._turns = {lane: asyncio.Semaphore(TURNS_MAX) for lane in Lane}
 
     def session(self, server: Server) -> Session:
-        return AsyncSession(server)
+        return self._new_session(server)
 
-    async def resolve(self, host: str, port: int) -> list[str]:
-        loop = asyncio.get_running_loop()
-        return _hosts(await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+    async def resolve(self, host: str, port: int, limit: float) -> Sequence[Address]:
+        return await self._resolve(host, port, limit)
 
     async def first(self, works: Iterable[Work[T]], delay: float) -> T | None:
         waiting = iter(works)
