@@ -187,13 +187,6 @@ func TestEnsureThatFindsARivalWithdrawsOnlyAfterALoss(t *testing.T) {
 	}
 }
 
-func TestAbsentFactIsAnError(t *testing.T) {
-	_, failed := decode[listResponse]([]byte(`{"allocations": [{"name": "web"}], "revision": "7"}`), nil)
-	if failed == nil || !errors.Is(failed.cause, ErrOldNode) {
-		t.Errorf("got %+v", failed)
-	}
-}
-
 func TestStructThatEmbedsAnAllocationKeepsItsFields(t *testing.T) {
 	var server struct {
 		Allocation

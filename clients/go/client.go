@@ -12,7 +12,7 @@
 //   - [ErrOutcomeUnknown]: the change may or may not have been made. It is safe to repeat any call
 //     but [Client.Call].
 //
-// The package sends JSON over HTTP, and needs nodes of version 0.8.0 or later.
+// The package sends JSON over HTTP, and needs nodes of version 0.10.0 or later.
 package portwarden
 
 import (

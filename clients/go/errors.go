@@ -14,8 +14,8 @@ var (
 	ErrUnavailable = errors.New("portwarden: cluster unavailable")
 	// ErrOutcomeUnknown means that the change may or may not have been made.
 	ErrOutcomeUnknown = errors.New("portwarden: outcome unknown")
-	// ErrOldNode accompanies one of the errors above if a response lacks a fact of an allocation.
-	ErrOldNode = errors.New("this client needs nodes of 0.8.0 or later; upgrade all nodes")
+	// ErrOldNode accompanies one of the errors above if a node does not implement the method.
+	ErrOldNode = errors.New("upgrade all nodes that are older than this client")
 	// ErrLeaseLost means that a [Lease] has ended, or may have ended.
 	ErrLeaseLost = errors.New("portwarden: lease lost")
 )
@@ -178,7 +178,7 @@ func classify(httpStatus int, body []byte) *failure {
 
 	cause := errors.New(status.Message)
 	if status.Code == "unimplemented" {
-		cause = fmt.Errorf("%w; upgrade all nodes that are older than this client", cause)
+		cause = fmt.Errorf("%w; %w", cause, ErrOldNode)
 	}
 	return &failure{outcomeOf(status), cause, status}
 }

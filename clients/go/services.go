@@ -40,11 +40,10 @@ type ReconcileRequest struct {
 	// MinReadyMs is the time for which a new server must pass all its checks before it counts as a
 	// replacement. The default is 60 s.
 	MinReadyMs uint64 `json:"minReadyMs,string,omitempty"`
-	// MaxSurge is the most servers above Count during a rollout or a drain. Nil means 1. Any other
-	// value needs nodes of 0.10.0.
+	// MaxSurge is the most servers above Count during a rollout or a drain. Nil means 1.
 	MaxSurge *uint32 `json:"maxSurge,omitempty"`
 	// MaxUnavailable is the most working servers that a rollout or a drain takes away below Count.
-	// It has the default of MaxSurge, and needs the same nodes. Only one of the two can be 0.
+	// Nil means 1 here too. Only one of the two can be 0.
 	MaxUnavailable *uint32 `json:"maxUnavailable,omitempty"`
 	// StopAll stops all servers, and needs no other field than Service. Repeat the call until
 	// [Progress.Complete] is true.

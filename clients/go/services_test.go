@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 )
@@ -19,12 +18,12 @@ func TestReconcileAtAnOldNode(t *testing.T) {
 	ctx, cancel := context.WithTimeout(background, 2*time.Second)
 	defer cancel()
 	_, err := client.Reconcile(ctx, ReconcileRequest{Service: "llm", StopAll: true})
-	if !errors.Is(err, ErrUnavailable) || !strings.Contains(err.Error(), "upgrade all nodes") {
+	if !errors.Is(err, ErrUnavailable) || !errors.Is(err, ErrOldNode) {
 		t.Fatal(err)
 	}
 }
 
-// A node of 0.9.0 refuses the fields of the budget.
+// An absent field selects the default, which differs from 0.
 func TestBudgetIsSentOnlyIfItIsSet(t *testing.T) {
 	zero, five := uint32(0), uint32(5)
 	for want, request := range map[string]ReconcileRequest{

@@ -5,7 +5,6 @@ package portwarden
 
 import (
 	"errors"
-	"fmt"
 	"slices"
 )
 
@@ -356,33 +355,14 @@ func (r revised) check() error {
 	return nil
 }
 
-// checkWith also fails if an allocation lacks its facts, so that no caller takes them for false.
-func (r revised) checkWith(allocations ...Allocation) error {
-	for _, allocation := range allocations {
-		if allocation.Name != "" && allocation.State == "" {
-			return fmt.Errorf("allocation %s has no state: %w", allocation.Name, ErrOldNode)
-		}
-	}
-	return r.check()
-}
-
 type allocateResponse struct {
 	Allocations []Allocation `json:"allocations"`
 	revised
 }
 
-func (r allocateResponse) check() error { return r.checkWith(r.Allocations...) }
-
 type ensureResponse struct {
 	Ensured
 	revised
-}
-
-func (r ensureResponse) check() error {
-	if r.Allocation == nil {
-		return r.checkWith()
-	}
-	return r.checkWith(*r.Allocation)
 }
 
 type getRequest struct {
@@ -393,8 +373,6 @@ type allocationResponse struct {
 	Allocation Allocation `json:"allocation"`
 	revised
 }
-
-func (r allocationResponse) check() error { return r.checkWith(r.Allocation) }
 
 type listRequest struct {
 	Filter
@@ -407,8 +385,6 @@ type listResponse struct {
 	NextPageToken string       `json:"nextPageToken"`
 	revised
 }
-
-func (r listResponse) check() error { return r.checkWith(r.Allocations...) }
 
 type cancelRequest struct {
 	Claims []claimID `json:"claims"`
