@@ -2,11 +2,24 @@
 //
 // A button appears only if the caller seems to have the right for it. The cluster makes the real decision.
 
-import { call, itemsOf, listPages } from "./api.js";
+import { call, itemsOf, listPages, Refusal, toError } from "./api.js";
 import { h, patch } from "./dom.js";
 import { ownerName } from "./owners.js";
 import { status } from "./poll.js";
 import { notice, sentence } from "./widgets.js";
+
+/** @import { Allocation, Request, Worker } from "./messages.js" */
+/** @import * as wire from "./wire.js" */
+
+/**
+ * @typedef {object} Action
+ * @property {string} verb
+ * @property {string} object
+ * @property {string} effect The dialog explains the action with this text.
+ * @property {string} done The page shows this text after a success.
+ * @property {(reason?: string) => Promise<unknown>} perform
+ * @property {boolean} [hasReason] The dialog asks for a reason.
+ */
 
 const DONE_SHOWN_MS = 6000;
 
@@ -15,6 +28,7 @@ const report = Object.assign(document.createElement("div"), { id: "report", role
 dialog.setAttribute("aria-labelledby", "question");
 document.body.append(dialog, report);
 
+/** @type {number | undefined} */
 let reportTimer;
 
 /** A cluster without TLS has no roles. */
@@ -23,13 +37,17 @@ function isOperator() {
   return value !== undefined && [undefined, "operator", "admin"].includes(value.callerRole);
 }
 
-/** A request does not show who in a team has made it. */
+/**
+ * A request does not show who in a team has made it.
+ * @param {{ owner: string }} request
+ */
 function mayStopRequest({ owner }) {
   const { caller, callerRole = "reader" } = status().value ?? {};
   const mayBeOwn = !caller?.startsWith("unix:") || owner === caller || owner.startsWith("@");
   return isOperator() || (callerRole !== "reader" && mayBeOwn);
 }
 
+/** @param {Action} action */
 function button(action) {
   const { verb, object } = action;
   return h(
@@ -39,8 +57,9 @@ function button(action) {
   );
 }
 
-/** An action has `method` and `request`, or else a function `perform`, which takes the reason. */
-function ask({ verb, object, effect, done, method, request, perform, hasReason }) {
+/** @param {Action} action */
+function ask({ verb, object, effect, done, perform, hasReason }) {
+  /** @param {{ isBusy?: boolean, error?: string }} state */
   const show = ({ isBusy, error }) => {
     const buttons = h(
       "div.buttons",
@@ -61,15 +80,15 @@ function ask({ verb, object, effect, done, method, request, perform, hasReason }
     window.onhashchange = () => isBusy || dialog.close();
     patch(dialog, [form]);
   };
+  /** @param {Event} event */
   const submit = async (event) => {
     event.preventDefault();
     show({ isBusy: true });
     try {
-      const reason = event.target.elements.reason?.value;
-      await (perform ? perform(reason) : call(method, { ...request, reason }));
-    } catch ({ code, message }) {
+      await perform(dialog.querySelector("input")?.value);
+    } catch (error) {
       // Without a response of the gateway, the request may still have arrived.
-      return show({ error: typeof code === "string" ? message : `outcome unknown: ${message}` });
+      return show({ error: error instanceof Refusal ? error.message : `outcome unknown: ${toError(error).message}` });
     }
     dialog.close();
     patch(report, [h("p", done)]);
@@ -81,7 +100,10 @@ function ask({ verb, object, effect, done, method, request, perform, hasReason }
   dialog.showModal();
 }
 
-/** The cluster sends the token of an allocation only to callers that can change it. */
+/**
+ * The cluster sends the token of an allocation only to callers that can change it.
+ * @param {Allocation} allocation
+ */
 export function stopButton({ name, token, owner, worker, stop }) {
   return (
     token &&
@@ -91,13 +113,13 @@ export function stopButton({ name, token, owner, worker, stop }) {
       object: name,
       effect: `This asks the program of ${ownerName(owner)} on ${worker} to end. \`portwarden run\` sends it SIGTERM, and later SIGKILL. It keeps its ports and GPUs until it has ended.`,
       done: `${name} was asked to stop.`,
-      method: "Allocator/Stop",
-      request: { name, token },
+      perform: (reason) => call("Allocator/Stop", { name, token, reason }),
       hasReason: true,
     })
   );
 }
 
+/** @param {Request} request */
 export function dequeueButton(request) {
   const { name, names, ticket, owner } = request;
   return (
@@ -107,13 +129,15 @@ export function dequeueButton(request) {
       object: names.join(", "),
       effect: `This takes the request of ${ownerName(owner)} out of the queue. It loses its place.`,
       done: `${name} has left the queue.`,
-      method: "Allocator/Stop",
-      request: { name, token: ticket },
+      perform: () => call("Allocator/Stop", { name, token: ticket }),
     })
   );
 }
 
-/** Takes a request or an allocation, and stops the array of which it is a job. */
+/**
+ * Takes a request or an allocation, and stops the array of which it is a job.
+ * @param {Request | Allocation} job
+ */
 export function stopArrayButton(job) {
   const { array, owner } = job;
   return (
@@ -130,27 +154,43 @@ export function stopArrayButton(job) {
   );
 }
 
+/**
+ * @param {string} array
+ * @param {string} [reason]
+ */
 async function stopArray(array, reason) {
-  const list = async (method, field) =>
-    itemsOf(await listPages(method, { namePrefix: array }), field).filter(({ holder }) => holder?.job?.array === array);
+  /** @param {wire.Request | wire.Allocation} job */
+  const isInArray = ({ holder }) => holder?.job?.array === array;
+  /**
+   * @param {string} name
+   * @param {string} [token]
+   */
   const stop = (name, token) => call("Allocator/Stop", { name, token, reason, kind: "ARRAY" });
+
   // The last request leaves first, so that none gets the GPUs of another one.
-  for (const { names, ticket } of (await list("Queue/List", "requests")).reverse()) {
+  const requests = itemsOf(await listPages("Queue/List", { namePrefix: array }), "requests");
+  for (const { names, ticket } of requests.filter(isInArray).reverse()) {
     await stop(names[0], ticket).catch((error) => {
       // The request was granted meanwhile, so the next listing has it.
       if (error.code !== "failed_precondition") throw error;
     });
   }
-  for (const { name, token } of await list("Allocator/List", "allocations")) await stop(name, token);
+
+  const allocations = itemsOf(await listPages("Allocator/List", { namePrefix: array }), "allocations");
+  for (const { name, token } of allocations.filter(isInArray)) await stop(name, token);
 }
 
+/** @type {[Worker["phase"], string, string][]} */
 const PHASE_CHANGES = [
   ["READY", "Uncordon", "The worker gets new allocations again."],
   ["CORDONED", "Cordon", "The worker gets no new allocations. The existing ones continue."],
   ["DRAINING", "Drain", "The worker gets no new allocations, and is marked to become empty. This stops no program."],
 ];
 
-/** A lost or unverified worker changes the phase to which it returns. */
+/**
+ * A lost or unverified worker changes the phase to which it returns.
+ * @param {Worker} worker
+ */
 export function phaseButtons({ name, phase, phaseBefore = phase }) {
   const changes = PHASE_CHANGES.filter(([next]) => isOperator() && next !== phaseBefore);
   return changes.map(([next, verb, effect]) =>
@@ -159,13 +199,17 @@ export function phaseButtons({ name, phase, phaseBefore = phase }) {
       object: name,
       effect,
       done: `${name} is set to ${next.toLowerCase()}.`,
-      method: "Workers/SetPhase",
-      request: { name, phase: next },
+      perform: () => call("Workers/SetPhase", { name, phase: next }),
     }),
   );
 }
 
-/** `target` has the field `ports` or `gpus` of the request, and `what` describes it. */
+/**
+ * `target` has the field `ports` or `gpus` of the request, and `what` describes it.
+ * @param {string} worker
+ * @param {string} what
+ * @param {{ ports?: number[], gpus?: number[] }} target
+ */
 export function liftButton(worker, what, target) {
   return (
     isOperator() &&
@@ -175,8 +219,7 @@ export function liftButton(worker, what, target) {
       effect:
         "The cluster can then grant it again. Remove the cause first: if an agent still finds it, the quarantine returns.",
       done: `The quarantine of ${what} on ${worker} is lifted.`,
-      method: "Workers/LiftQuarantine",
-      request: { worker, ...target },
+      perform: () => call("Workers/LiftQuarantine", { worker, ...target }),
     })
   );
 }

@@ -3,9 +3,20 @@
 // This is the only module that creates nodes. A string always becomes a text node, so data cannot become markup. Nodes
 // are updated in place, so the focus, the selection and the scroll position survive a change.
 
-class View {
+/** @typedef {View | string | number | boolean | null | undefined | Child[]} Child */
+/** @typedef {Record<string, string | number | undefined>} Style */
+/** @typedef {{ key?: string | number, class?: unknown, value?: string, style?: Style, [name: string]: unknown }} Props */
+
+export class View {
+  /**
+   * @param {string} selector
+   * @param {Props} props
+   * @param {(View | string)[]} children
+   */
   constructor(selector, props, children) {
-    [this.tag, ...this.classes] = selector.split(".");
+    const [tag, ...classes] = selector.split(".");
+    this.tag = tag;
+    this.classes = classes;
     this.props = props;
     this.children = children;
     // A node is reused for a view with the same identity.
@@ -13,6 +24,13 @@ class View {
   }
 }
 
+/**
+ * The view that each element shows.
+ * @type {WeakMap<Node, View>}
+ */
+const viewOf = new WeakMap();
+
+/** @param {unknown} value */
 const isAbsent = (value) => value === undefined || value === null || value === false;
 
 /**
@@ -20,17 +38,37 @@ const isAbsent = (value) => value === undefined || value === null || value === f
  *
  * - Properties are attributes, except `key`, `value`, `style` (an object) and handlers such as `onclick`.
  * - Children can be nested arrays. `undefined`, `null`, `false` and "" are left out.
+ * @param {string} selector
+ * @param {...(Props | Child)} rest
  */
 export function h(selector, ...rest) {
-  const props = rest[0]?.constructor === Object ? rest.shift() : {};
-  const children = rest.flat(Infinity).filter((child) => !isAbsent(child) && child !== "");
-  return new View(selector, props, children);
+  const props = rest[0]?.constructor === Object ? /** @type {Props} */ (rest.shift()) : {};
+  const children = /** @type {unknown[]} */ (rest).flat(Infinity).filter((child) => !isAbsent(child) && child !== "");
+  return new View(
+    selector,
+    props,
+    children.map((child) => (child instanceof View ? child : String(child))),
+  );
 }
 
-/** Makes the children of `parent` match `views`. */
+/**
+ * Returns the value of the control in which an event has occurred.
+ * @param {Event} event
+ */
+export const valueOf = ({ target }) => /** @type {HTMLInputElement | HTMLSelectElement} */ (target).value;
+
+/**
+ * Makes the children of `parent` match `views`.
+ * @param {Element} parent
+ * @param {(View | string)[]} views
+ */
 export function patch(parent, views) {
-  const unused = Map.groupBy([...parent.childNodes].reverse(), (node) => node.view?.identity);
-  const nodes = views.map((view) => update(unused.get(view.identity)?.pop(), view));
+  const unused = Map.groupBy([...parent.childNodes].reverse(), (node) => viewOf.get(node)?.identity);
+  const nodes = views.map((view) =>
+    view instanceof View
+      ? update(/** @type {HTMLElement | undefined} */ (unused.get(view.identity)?.pop()), view)
+      : updateText(/** @type {Text | undefined} */ (unused.get(undefined)?.pop()), view),
+  );
   for (const left of unused.values()) left.forEach((node) => node.remove());
   let next = parent.firstChild;
   for (const node of nodes) {
@@ -39,42 +77,67 @@ export function patch(parent, views) {
   }
 }
 
+/**
+ * @param {Text | undefined} node
+ * @param {string} text
+ */
+function updateText(node, text) {
+  node ??= document.createTextNode("");
+  if (node.data !== text) node.data = text;
+  return node;
+}
+
+/**
+ * @param {HTMLElement | undefined} node
+ * @param {View} view
+ */
 function update(node, view) {
-  if (!(view instanceof View)) {
-    node ??= document.createTextNode("");
-    if (node.data !== String(view)) node.data = view;
-    return node;
-  }
   node ??= document.createElement(view.tag);
-  const before = node.view?.props ?? {};
-  node.view = view;
+  const before = viewOf.get(node)?.props ?? {};
+  viewOf.set(node, view);
   // A select needs its options before its value.
   patch(node, view.children);
   const classes = [...view.classes, view.props.class].filter(Boolean).join(" ");
   if (node.className !== classes) node.className = classes;
   for (const name of Object.keys({ ...before, ...view.props })) {
-    if (view.props[name] !== before[name]) setProperty(node, name, view.props[name], before[name]);
+    if (view.props[name] !== before[name]) setProperty(node, name, view.props, before);
   }
   return node;
 }
 
-function setProperty(node, name, value, before) {
+/**
+ * @param {HTMLElement} node
+ * @param {string} name
+ * @param {Props} props
+ * @param {Props} before
+ */
+function setProperty(node, name, props, before) {
+  const value = props[name];
   if (name === "key" || name === "class") return;
-  if (name.startsWith("on")) node[name] = value;
-  else if (name === "value") setValue(node, value ?? "");
-  else if (name === "style") setStyle(node, value ?? {}, before ?? {});
+  if (name.startsWith("on")) Object.assign(node, { [name]: value });
+  else if (name === "value") setValue(/** @type {HTMLInputElement} */ (node), props.value ?? "");
+  else if (name === "style") setStyle(node, props.style ?? {}, before.style ?? {});
   else if (isAbsent(value)) node.removeAttribute(name);
-  else node.setAttribute(name, value);
+  else node.setAttribute(name, String(value));
 }
 
-/** Assigning the same value would disturb the input of a date. */
+/**
+ * Assigning the same value would disturb the input of a date.
+ * @param {HTMLInputElement} node
+ * @param {string} value
+ */
 function setValue(node, value) {
   if (node.value !== value) node.value = value;
 }
 
-/** The Content-Security-Policy forbids the attribute `style`, but allows this. */
+/**
+ * The Content-Security-Policy forbids the attribute `style`, but allows this.
+ * @param {HTMLElement} node
+ * @param {Style} style
+ * @param {Style} before
+ */
 function setStyle(node, style, before) {
   for (const name of Object.keys({ ...before, ...style })) {
-    if (style[name] !== before[name]) node.style.setProperty(name, style[name] ?? "");
+    if (style[name] !== before[name]) node.style.setProperty(name, String(style[name] ?? ""));
   }
 }

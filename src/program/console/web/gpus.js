@@ -5,6 +5,10 @@ import { age, byName, distinctEnds, duration, gib, percent, spans, sum, timeUnti
 import { ownerName, ownerStyle } from "./owners.js";
 import { href } from "./route.js";
 
+/** @import { Allocation, Usage, Worker } from "./messages.js" */
+
+/** @typedef {ReturnType<typeof gpusOf>[number]} Gpu */
+
 /** The bar of a smaller share of a GPU is too narrow for a whole name. */
 const NARROW_FRACTION = 0.4;
 
@@ -13,6 +17,9 @@ const NARROW_FRACTION = 0.4;
  *
  * The `state` is "quarantined", "held", "free", "reserved" for a waiting request, or "unavailable" if the worker accepts
  * no allocations or a foreign process uses the GPU.
+ * @param {Worker} worker
+ * @param {Allocation[]} allocations
+ * @param {Usage} [workerUsage]
  */
 export function gpusOf(worker, allocations, workerUsage) {
   const shares = allocations.flatMap((allocation) => allocation.gpus.map((share) => ({ ...share, allocation })));
@@ -36,8 +43,12 @@ export function gpusOf(worker, allocations, workerUsage) {
   });
 }
 
-/** Returns the groups of GPU indexes that NVLink connects, directly or through other GPUs. */
+/**
+ * Returns the groups of GPU indexes that NVLink connects, directly or through other GPUs.
+ * @param {Worker} worker
+ */
 export function linkGroups({ links }) {
+  /** @type {Map<number, Set<number>>} */
   const groupOf = new Map();
   for (const { a, b } of links) {
     const joined = new Set([a, b].flatMap((index) => [...(groupOf.get(index) ?? [index])]));
@@ -46,17 +57,26 @@ export function linkGroups({ links }) {
   return [...new Set(groupOf.values())];
 }
 
-/** Summarizes the models: "8 × H100 80GB". */
+/**
+ * Summarizes the models: "8 × H100 80GB".
+ * @param {Worker} worker
+ */
 export function models({ gpus }) {
   return [...Map.groupBy(gpus, ({ model }) => model)].map(([model, all]) => `${all.length} × ${model}`).join(", ");
 }
 
-/** Shows one row for each GPU. The grants of owners other than `owner` are faded, unless it is empty. */
+/**
+ * Shows one row for each GPU. The grants of owners other than `owner` are faded, unless it is empty.
+ * @param {Worker} worker
+ * @param {Gpu[]} gpus
+ * @param {string} [owner]
+ */
 export function gpuRows(worker, gpus, owner) {
   if (gpus.length === 0) return;
   const groups = linkGroups(worker);
   const shortNames = distinctEnds(gpus.flatMap(({ holders }) => holders.map(({ allocation }) => allocation.name)));
   const head = h("div.gpu.head", h("span", "GPU"), h("span"), h("span", "used / granted"), h("span", "busy"));
+  /** @param {Gpu} gpu */
   const row = (gpu) =>
     h(
       "div.gpu",
@@ -73,14 +93,24 @@ export function gpuRows(worker, gpus, owner) {
   return h("div.gpus", head, gpus.map(row));
 }
 
-/** A bracket joins the indexes of neighbours in a group. */
+/**
+ * A bracket joins the indexes of neighbours in a group.
+ * @param {Gpu} gpu
+ * @param {Set<number>} [group]
+ */
 function index({ index }, group) {
   if (!group) return h("span.index", index);
   const ends = `${group.has(index - 1) ? "" : "first"} ${group.has(index + 1) ? "" : "last"}`;
   return h("span.index.linked", { class: ends, title: `NVLink connects GPUs ${spans([...group])}` }, index);
 }
 
+/**
+ * @param {Gpu} gpu
+ * @param {string | undefined} owner
+ * @param {Map<string, string>} shortNames
+ */
 function grantBar({ state, holders, quarantine, reservedFor, foreignUse }, owner, shortNames) {
+  /** @param {Gpu["holders"][number]} holder */
   const grant = ({ allocation, fraction, grantedBytes, usedBytes }) => {
     const { name, program = "unknown program", grantedAtMs, endsAtMs } = allocation;
     const left = endsAtMs ? `, ${timeUntil(endsAtMs)} left` : "";
@@ -99,6 +129,7 @@ function grantBar({ state, holders, quarantine, reservedFor, foreignUse }, owner
       isNarrow ? h("b", shortNames.get(name)) : [h("b", name), " ", ownerName(allocation.owner) + left],
     );
   };
+  /** @type {Record<string, string>} */
   const texts = {
     quarantined: `quarantined: ${quarantine?.reason ?? "no reason"}`,
     reserved: `reserved for ${reservedFor}`,
@@ -112,17 +143,23 @@ function grantBar({ state, holders, quarantine, reservedFor, foreignUse }, owner
   );
 }
 
-/** Memory that no known holder uses is grey. */
+/**
+ * Memory that no known holder uses is grey.
+ * @param {Gpu} gpu
+ */
 function usageBar({ usage, holders, memoryBytes, grantableBytes }) {
   if (!usage) return h("div.used.unknown");
+  /** @param {number} bytes */
   const width = (bytes) => percent(bytes, Math.max(memoryBytes, grantableBytes));
-  const known = holders.filter(({ usedBytes }) => usedBytes > 0);
-  const rest = Math.max(usage.usedBytes - sum(known, ({ usedBytes }) => usedBytes), 0);
-  const part = ({ allocation, usedBytes }) =>
+  const known = holders.filter(({ usedBytes = 0 }) => usedBytes > 0);
+  const rest = Math.max(usage.usedBytes - sum(known, ({ usedBytes = 0 }) => usedBytes), 0);
+  /** @param {Gpu["holders"][number]} holder */
+  const part = ({ allocation, usedBytes = 0 }) =>
     h("i.owned", { style: { ...ownerStyle(allocation.owner), width: width(usedBytes) } });
   return h("div.used", known.map(part), h("i", { style: { width: width(rest) } }));
 }
 
+/** @param {Gpu} gpu */
 function memory({ usage, holders, grantedBytes }) {
   const used = usage ? gib(usage.usedBytes) : "?";
   const text = holders.length > 0 ? `${used} / ${gib(grantedBytes)} GiB` : used === "0" ? "–" : `${used} / 0 GiB`;
@@ -131,21 +168,29 @@ function memory({ usage, holders, grantedBytes }) {
     : h("span", text);
 }
 
-function activity({ usage, state, holders, quarantine }) {
-  if (state === "quarantined" && holders.length > 0)
-    return h("span.flag.bad", { title: quarantine.reason }, "quarantined");
+/** @param {Gpu} gpu */
+function activity({ usage, holders, quarantine }) {
+  if (quarantine && holders.length > 0) return h("span.flag.bad", { title: quarantine.reason }, "quarantined");
   if (usage?.idle) return h("span.flag.warning", { title: "Held, but not used" }, `idle ${duration(usage.idleMs)}`);
   return h("span", usage?.utilizationPercent === undefined ? "?" : `${usage.utilizationPercent} %`);
 }
 
-/** Names the processes that compute on the GPU without an allocation. */
+/**
+ * Names the processes that compute on the GPU without an allocation.
+ * @param {Gpu} gpu
+ */
 function foreignProcesses({ usage }) {
   if (!usage?.foreign.length) return;
+  /** @param {(typeof usage.foreign)[number]} process */
   const text = ({ pid, user, program }) => (user ? `${program} of ${ownerName(user)} (pid ${pid})` : `pid ${pid}`);
   return h("div.foreign.flag.warning", `foreign: ${usage.foreign.map(text).join(", ")}`);
 }
 
-/** Shows a GPU as a square in the colour of `owner` if it is a holder, and else of its first holder. */
+/**
+ * Shows a GPU as a square in the colour of `owner` if it is a holder, and else of its first holder.
+ * @param {Gpu} gpu
+ * @param {string} owner
+ */
 export function gpuSquare({ state, holders, usage }, owner) {
   if (state !== "held") return h("i", { class: state });
   const own = holders.find(({ allocation }) => allocation.owner === owner);

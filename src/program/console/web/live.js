@@ -3,32 +3,41 @@
 // The gateway moves the watch to another node if one fails. After any error that reaches the page, the copy is listed
 // again. It stays on the screen meanwhile, and `connection` marks it as outdated.
 
-import { call, itemsOf, listPages, watch } from "./api.js";
+import { call, itemsOf, listPages, toError, watch } from "./api.js";
 import { toAllocation, toWorker } from "./messages.js";
 import { hueOf } from "./owners.js";
+
+/** @import { Allocation, Worker } from "./messages.js" */
+/** @import * as wire from "./wire.js" */
 
 const RETRY_DELAY_MS = 1000;
 /** A node sends a progress message at least every 5 s while it reaches the leader. */
 const STALE_TIMEOUT_MS = 8000;
 const REREAD_INTERVAL_MS = 250;
 
+/** The keys of the workers and allocations are their names. */
 export const live = {
-  /** Workers and allocations by name. */
+  /** @type {Map<string, Worker & { revision: number }>} */
   workers: new Map(),
+  /** @type {Map<string, Allocation>} */
   allocations: new Map(),
   /** The time at which the copy was last known to be current. 0: there is no copy yet. */
   currentAtMs: 0,
   /** The last failure, until the copy is current again. */
-  error: undefined,
+  error: /** @type {Error | undefined} */ (undefined),
 };
 
-/** The names of workers whose closing ports may have changed. Releases and grants have no event for their worker. */
+/**
+ * The names of workers whose closing ports may have changed. Releases and grants have no event for their worker.
+ * @type {Set<string>}
+ */
 const outdated = new Set();
 
 let startedAtMs = 0;
 
 /** Returns "Live" if the copy is current, "Connecting" shortly after the start of `follow`, and else "Offline". */
 export function connection() {
+  /** @param {number} ms */
   const isRecent = (ms) => !live.error && Date.now() - ms <= STALE_TIMEOUT_MS;
   if (isRecent(live.currentAtMs)) return "Live";
   return isRecent(startedAtMs) ? "Connecting" : "Offline";
@@ -37,9 +46,14 @@ export function connection() {
 /** Returns the allocations of each worker, by its name. */
 export const allocationsByWorker = () => Map.groupBy(live.allocations.values(), ({ worker }) => worker);
 
+/** @param {number} ms */
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-/** Maintains the copy until `stopped`, and calls `onChange` after each change. */
+/**
+ * Maintains the copy until `stopped`, and calls `onChange` after each change.
+ * @param {AbortSignal} stopped
+ * @param {() => void} onChange
+ */
 export async function follow(stopped, onChange) {
   startedAtMs = Date.now();
   rereadWorkers(stopped);
@@ -48,15 +62,19 @@ export async function follow(stopped, onChange) {
       await listAndWatch(stopped, onChange);
     } catch (error) {
       if (stopped.aborted) return;
-      live.error = error;
+      live.error = toError(error);
       onChange();
     }
     await sleep(RETRY_DELAY_MS);
   }
 }
 
+/**
+ * @param {AbortSignal} stopped
+ * @param {() => void} onChange
+ */
 async function listAndWatch(stopped, onChange) {
-  const [workers, allocations] = await Promise.all([listPages("Workers/List"), listPages("Allocator/List")]);
+  const [workers, allocations] = await Promise.all([listPages("Workers/List", {}), listPages("Allocator/List", {})]);
   stopped.throwIfAborted();
   const [workersAt, allocationsAt] = [workers, allocations].map(([page]) => Number(page.revision ?? 0));
   live.workers = new Map();
@@ -78,11 +96,21 @@ async function listAndWatch(stopped, onChange) {
   }
 }
 
+/**
+ * @param {wire.WatchEvent["kind"]} kind
+ * @param {wire.Worker} worker
+ * @param {number} revision
+ */
 function applyToWorker(kind, worker, revision) {
   if (kind === "WORKER_REMOVED") live.workers.delete(worker.name);
   else storeWorker(worker, revision);
 }
 
+/**
+ * @param {wire.WatchEvent["kind"]} kind
+ * @param {wire.Allocation} allocation
+ * @param {boolean} isNew
+ */
 function applyToAllocation(kind, allocation, isNew) {
   const hasEnded = allocation.state === "ENDED";
   const worker = live.workers.get(allocation.worker);
@@ -93,13 +121,20 @@ function applyToAllocation(kind, allocation, isNew) {
   else live.allocations.set(allocation.name, toAllocation(allocation));
 }
 
-/** Stores a worker as it was at a revision, unless the copy has a newer state of it. */
+/**
+ * Stores a worker as it was at a revision, unless the copy has a newer state of it.
+ * @param {wire.Worker} json
+ * @param {number} revision
+ */
 function storeWorker(json, revision) {
-  if (revision < live.workers.get(json.name)?.revision) return;
+  if (revision < (live.workers.get(json.name)?.revision ?? 0)) return;
   live.workers.set(json.name, { ...toWorker(json), revision });
 }
 
-/** Reads one outdated worker at a time, so that a busy cluster gets few additional requests. */
+/**
+ * Reads one outdated worker at a time, so that a busy cluster gets few additional requests.
+ * @param {AbortSignal} stopped
+ */
 async function rereadWorkers(stopped) {
   while (!stopped.aborted) {
     await sleep(REREAD_INTERVAL_MS);

@@ -4,8 +4,8 @@
 // allocations from live.js, and all other data from poll.js. The whole page is described again after each change, and
 // once a second. The files need no build step.
 
-import { takeSecret } from "./api.js";
-import { h, patch } from "./dom.js";
+import { takeSecret, toError } from "./api.js";
+import { h, patch, valueOf } from "./dom.js";
 import { exactTime } from "./format.js";
 import { connection, follow, live } from "./live.js";
 import { ownerName } from "./owners.js";
@@ -21,12 +21,20 @@ import { forgetPolls, isStatusLate, status, troubledServices, withPolls } from "
 import { currentRoute, href, replaceRoute } from "./route.js";
 import { empty, heading, notice, sentence } from "./widgets.js";
 
+/** @import { Child } from "./dom.js" */
+/** @import { Params, Route } from "./route.js" */
+
+/** @typedef {{ show: (params: Params) => Child, tab?: string, parent?: string }} Page */
+
 const REDRAW_INTERVAL_MS = 1000;
 /** The pause between two draws is at least this many times the duration of the last one. */
 const PAUSE_FACTOR = 5;
 const PAUSE_MIN_MS = 100;
 
-/** Each page has the title of its tab, or the name of the page whose tab it belongs to. */
+/**
+ * Each page has the title of its tab, or the name of the page whose tab it belongs to.
+ * @type {Map<string, Page>}
+ */
 const PAGES = new Map([
   ["fleet", { show: fleetPage, tab: "Fleet" }],
   ["services", { show: servicesPage, tab: "Services" }],
@@ -39,16 +47,20 @@ const PAGES = new Map([
   ["allocation", { show: allocationPage, parent: "search" }],
 ]);
 
+/** @param {Route} route */
 function header(route) {
   const { problems = [], caller, callerRole } = status().value ?? {};
   const role = caller?.startsWith("unix:") && callerRole === "scheduler" ? "user" : callerRole;
   const current = PAGES.get(route.page)?.parent ?? route.page;
+  /** @type {Record<string, [string, unknown[]]>} */
   const counters = { cluster: ["Problems", problems], services: ["Services in trouble", troubledServices() ?? []] };
+  /** @param {[string, unknown[]]} counted */
   const counter = ([title, items] = ["", []]) =>
     items.length > 0 && [" ", h("span.badge.warning", { title }, items.length)];
+  /** @param {[string, Page]} entry */
   const link = ([page, { tab }]) =>
     tab && h("a", { href: href(page), "aria-current": page === current && "page" }, tab, counter(counters[page]));
-  const tone = { Live: "good", Offline: "bad" }[connection()];
+  const tone = { Live: "good", Connecting: undefined, Offline: "bad" }[connection()];
   return h(
     "header.top",
     h("a.brand", { href: href("fleet") }, h("img", { src: "icon.svg", alt: "" }), "portwarden"),
@@ -62,11 +74,13 @@ function header(route) {
   );
 }
 
+/** @param {Route} route */
 function searchField({ page, params }) {
-  const oninput = ({ target }) => {
+  /** @param {Event} event */
+  const oninput = (event) => {
     // The browser's Back button returns to the page on which the search began.
     if (page !== "search") history.pushState(null, "", href("search"));
-    replaceRoute(href("search", { q: target.value }));
+    replaceRoute(href("search", { q: valueOf(event) }));
   };
   const value = page === "search" ? (params.q ?? "") : "";
   const props = { id: "search", type: "search", "aria-label": "Search", "aria-keyshortcuts": "/", autocomplete: "off" };
@@ -77,6 +91,7 @@ function searchField({ page, params }) {
   );
 }
 
+/** @param {Route} route */
 function content({ page, params }) {
   const { show } = PAGES.get(page) ?? {};
   if (!show) return [heading("Not found"), empty("The console has no such page", "Choose one of the pages above.")];
@@ -86,16 +101,21 @@ function content({ page, params }) {
   return [heading("Not connected"), empty("The console cannot read the cluster", live.error.message)];
 }
 
-/** An exception must not end the loop, because the last page would stay and look current. */
+/**
+ * An exception must not end the loop, because the last page would stay and look current.
+ * @param {Page["show"]} show
+ * @param {Params} params
+ */
 function showSafely(show, params) {
   try {
     return show(params);
   } catch (error) {
     reportError(error);
-    return [heading("Error"), empty("The console cannot show this page", error.message)];
+    return [heading("Error"), empty("The console cannot show this page", toError(error).message)];
   }
 }
 
+/** @param {Route} route */
 function view(route) {
   const reason = live.error?.message ?? "waiting for a node that reaches the leader";
   const warning =
@@ -113,14 +133,21 @@ function view(route) {
   return [header(route), h("main", h("div.alert", { role: "alert" }, warning), page)];
 }
 
+/**
+ * Returns an element that every page has.
+ * @param {string} selector
+ */
+const find = (selector) => /** @type {HTMLElement} */ (document.querySelector(selector));
+
+/** @type {number | undefined} */
 let timer;
 let timerAtMs = Infinity;
 let earliestDrawMs = 0;
 
 function draw() {
   const startMs = performance.now();
-  withPolls(() => patch(document.getElementById("app"), view(currentRoute())), drawSoon);
-  document.title = `${document.querySelector("h1").textContent} · portwarden`;
+  withPolls(() => patch(find("#app"), view(currentRoute())), drawSoon);
+  document.title = `${find("h1").textContent} · portwarden`;
   const endMs = performance.now();
   earliestDrawMs = endMs + Math.max(PAUSE_MIN_MS, PAUSE_FACTOR * (endMs - startMs));
   timerAtMs = Infinity;
@@ -135,20 +162,22 @@ function drawSoon(delayMs = 0) {
   timer = setTimeout(() => document.hidden || draw(), atMs - performance.now());
 }
 
+/** @type {Element | undefined} */
 let shownPage;
 
 /** Draws another view. A new page starts at its top, where the keyboard continues too. */
 function navigate() {
   takeSecret();
   draw();
-  const page = document.querySelector(".page");
+  const page = find(".page");
   if (shownPage && page !== shownPage) {
     scrollTo(0, 0);
-    if (document.activeElement.id !== "search") page.querySelector("h1").focus({ preventScroll: true });
+    if (document.activeElement?.id !== "search") find("h1").focus({ preventScroll: true });
   }
   shownPage = page;
 }
 
+/** @type {AbortController | undefined} */
 let following;
 
 /** A hidden tab closes its watch, because a browser opens only six connections to the console for all tabs. */
@@ -164,9 +193,9 @@ function followWhileVisible() {
 addEventListener("hashchange", navigate);
 addEventListener("visibilitychange", followWhileVisible);
 addEventListener("keydown", (event) => {
-  if (event.key !== "/" || event.target.matches("input, select")) return;
+  if (event.key !== "/" || (event.target instanceof Element && event.target.matches("input, select"))) return;
   event.preventDefault();
-  document.getElementById("search").focus();
+  find("#search").focus();
 });
 takeSecret();
 followWhileVisible();

@@ -2,21 +2,54 @@
 //
 // Times and sizes become numbers here. Tokens and tickets stay strings, because they are only sent back.
 
-/** Returns a copy of a message in which these fields are numbers. */
+/** @import * as wire from "./wire.js" */
+
+/** @typedef {ReturnType<typeof toAllocation>} Allocation */
+/** @typedef {ReturnType<typeof toWorker>} Worker */
+/** @typedef {ReturnType<typeof toStatus>} Status */
+/** @typedef {ReturnType<typeof toUsage>} Usage */
+/** @typedef {ReturnType<typeof toRequest>} Request */
+/** @typedef {ReturnType<typeof toService>} Service */
+/** @typedef {ReturnType<typeof toRecord>} HistoryRecord */
+/** @typedef {ReturnType<typeof toOwner>} Owner */
+/** @typedef {ReturnType<typeof toSum>} Sum */
+
+/**
+ * Returns a copy of a message in which these fields are numbers.
+ * @template {object} Message
+ * @template {keyof Message} Field
+ * @param {Message} message
+ * @param {...Field} fields
+ * @returns {Omit<Message, Field> & Record<Field, number>}
+ */
 export function withNumbers(message, ...fields) {
-  return { ...message, ...Object.fromEntries(fields.map((field) => [field, Number(message[field] ?? 0)])) };
+  const numbers = Object.fromEntries(fields.map((field) => [field, Number(message[field] ?? 0)]));
+  return { ...message, .../** @type {Record<Field, number>} */ (numbers) };
 }
 
+/**
+ * @template {object} Message
+ * @template {keyof Message} Field
+ * @param {Message[] | undefined} messages
+ * @param {...Field} fields
+ */
 const each = (messages, ...fields) => (messages ?? []).map((message) => withNumbers(message, ...fields));
+/** @param {Record<string, string>} [map] */
 const labels = (map) =>
   Object.entries(map ?? {})
     .map(([key, value]) => `${key}=${value}`)
     .sort();
 
-/** Converts an optional duration that has just arrived to a Unix time. */
+/**
+ * Converts an optional duration that has just arrived to a Unix time.
+ * @param {string} [ms]
+ */
 const fromNow = (ms) => (ms === undefined ? undefined : Date.now() + Number(ms));
 
-/** The ranks of a job with `--nodes` have a label, and the names `train`, `train.rank1` and so on (src/worker/run/ranks.rs). */
+/**
+ * The ranks of a job with `--nodes` have a label, and the names `train`, `train.rank1` and so on (src/worker/run/ranks.rs).
+ * @param {wire.Allocation} json
+ */
 function jobAndRank({ name, labels }) {
   const rank = Number(labels?.["portwarden/rank"]);
   const suffix = `.rank${rank}`;
@@ -24,22 +57,36 @@ function jobAndRank({ name, labels }) {
   return rank > 0 && name.endsWith(suffix) ? { job: name.slice(0, -suffix.length), rank } : {};
 }
 
-export function toAllocation(json) {
+/**
+ * Converts the fields that an allocation shares with its record in the history.
+ * @param {wire.Allocation | wire.HistoryRecord} json
+ */
+function sharedFields(json) {
   return {
-    ...withNumbers(json, "grantedAtMs", "changedAtMs", "memoryBytes", "timeMs"),
-    ...jobAndRank(json),
     owner: json.owner ?? "",
-    array: json.holder?.job?.array,
-    ports: json.ports ?? [],
     gpus: each(json.gpus, "index", "memoryBytes"),
     labels: labels(json.labels),
     stop: json.stop && withNumbers(json.stop, "atMs"),
+  };
+}
+
+/** @param {wire.Allocation} json */
+export function toAllocation(json) {
+  return {
+    ...withNumbers(json, "grantedAtMs", "changedAtMs", "memoryBytes", "timeMs", "cpus"),
+    ...jobAndRank(json),
+    ...sharedFields(json),
+    array: json.holder?.job?.array,
+    ports: json.ports ?? [],
     unhealthy: json.unhealthy && withNumbers(json.unhealthy, "atMs"),
     endsAtMs: fromNow(json.remainingMs),
   };
 }
 
-/** The holders in a `Worker` are left out, because no event updates them. The pages take them from the allocations. */
+/**
+ * The holders in a `Worker` are left out, because no event updates them. The pages take them from the allocations.
+ * @param {wire.Worker} json
+ */
 export function toWorker({ name, phase, phaseBefore, spec, gpus, ranges }) {
   const uses = each(gpus, "index", "memoryBytes");
   return {
@@ -59,23 +106,26 @@ export function toWorker({ name, phase, phaseBefore, spec, gpus, ranges }) {
       foreignUse: Boolean(uses[at].foreignUse),
     })),
     ranges: each(ranges, "quarantinedCount", "closingCount", "reserved").map((range) => ({
-      quarantined: [],
-      closing: [],
       ...range,
+      quarantined: range.quarantined ?? [],
+      closing: range.closing ?? [],
     })),
   };
 }
 
+/** @param {wire.Status} json */
 export function toStatus(json) {
-  if (json.problems && !json.problemDetails) throw new Error("the console needs nodes of 0.8.0 or later");
   const problems = json.problemDetails ?? [];
   return { ...json, members: (json.members ?? []).map(toMember), problems, notes: json.notes ?? [] };
 }
 
+/** @param {wire.Member} json */
 const toMember = (json) => ({ ...json, isVoter: json.role === "voter", isReachable: json.state !== "unreachable" });
 
+/** @param {wire.Usage} json */
 export function toUsage(json) {
   const gpus = each(json.gpus, "index", "usedBytes", "idleMs");
+  /** @param {(typeof gpus)[number]} gpu */
   const withLists = (gpu) => ({
     ...gpu,
     holders: each(gpu.holders, "usedBytes"),
@@ -84,27 +134,59 @@ export function toUsage(json) {
   return { ...json, gpus: gpus.map(withLists) };
 }
 
+/** @param {wire.Request} json */
 export function toRequest(json) {
-  const request = withNumbers(json, "position", "priority", "queuedAtMs", "gpus", "ports", "memoryBytes", "timeMs");
-  return { ...request, name: json.names[0], array: json.holder?.job?.array, startsAtMs: fromNow(json.startsInMs) };
+  const request = withNumbers(
+    json,
+    "position",
+    "priority",
+    "queuedAtMs",
+    "gpus",
+    "ports",
+    "cpus",
+    "memoryBytes",
+    "timeMs",
+  );
+  return {
+    ...request,
+    name: json.names[0],
+    owner: json.owner ?? "",
+    array: json.holder?.job?.array,
+    startsAtMs: fromNow(json.startsInMs),
+  };
 }
 
+/** @param {wire.Service} json */
 export function toService(json) {
   return {
     ...withNumbers(json, "ready", "workers", "lastCallMs"),
+    owner: json.owner ?? "",
     obstacles: json.obstacles ?? [],
     servers: (json.servers ?? []).map((held) => ({
       ...toAllocation(held),
-      version: held.labels["portwarden/version"],
+      version: held.labels?.["portwarden/version"],
     })),
     isInTrouble: ["DEGRADED", "STUCK", "ABANDONED"].includes(json.state),
   };
 }
 
+/** @param {wire.HistoryRecord} json */
 export function toRecord(json) {
   return {
-    ...withNumbers(toAllocation(json), "requestedAtMs"),
+    ...withNumbers(json, "requestedAtMs", "grantedAtMs"),
+    ...sharedFields(json),
     ports: each(json.ports, "count", "fromMs", "untilMs"),
     end: json.end && withNumbers(json.end, "atMs"),
   };
+}
+
+/** @param {wire.Owner} json */
+export function toOwner(json) {
+  const amounts = withNumbers(json, "gpus", "gpuMemoryBytes", "ports", "cpus", "memoryBytes", "waiting");
+  return { ...amounts, owner: json.owner ?? "" };
+}
+
+/** @param {wire.Sum} json */
+export function toSum(json) {
+  return { ...withNumbers(json, "allocations", "gpuMs", "grants", "waitMs", "longestWaitMs"), group: json.group ?? "" };
 }

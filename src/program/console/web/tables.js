@@ -19,6 +19,14 @@ import { ownerLabel, ownerName } from "./owners.js";
 import { href } from "./route.js";
 import { allocationLink, badge, recordHref, table, unhealthyAge, workerLink } from "./widgets.js";
 
+/** @import { Child } from "./dom.js" */
+/** @import { Allocation, HistoryRecord, Request } from "./messages.js" */
+/** @import { Columns } from "./widgets.js" */
+
+/** @typedef {Allocation & { ranks: Allocation[] }} AllocationRow */
+/** @typedef {Request & { jobs?: number }} RequestRow */
+
+/** @satisfies {Columns<Allocation | HistoryRecord>} */
 const PLACE = {
   Owner: ({ owner }) => ownerLabel(owner),
   Worker: ({ worker }) => workerLink(worker),
@@ -26,18 +34,25 @@ const PLACE = {
   Ports: (holder) => spans(portNumbers(holder)) || "–",
 };
 
-/** Merges the ranks of each job with `--nodes` into its lowest one, with all of them as `ranks`. */
+/**
+ * Merges the ranks of each job with `--nodes` into its lowest one, with all of them as `ranks`.
+ * @param {Allocation[]} allocations
+ */
 export function mergeRanks(allocations) {
+  /** @type {Map<string, AllocationRow>} */
   const rows = new Map();
   for (const held of allocations.toSorted((a, b) => (a.rank ?? 0) - (b.rank ?? 0))) {
     const key = held.job ? `${held.job} ${held.owner}` : held.name;
-    if (!rows.has(key)) rows.set(key, { ...held, ranks: [] });
-    rows.get(key).ranks.push(held);
+    const row = rows.get(key) ?? { ...held, ranks: [] };
+    row.ranks.push(held);
+    rows.set(key, row);
   }
   return [...rows.values()];
 }
 
+/** @param {Allocation[]} allocations */
 export function allocationsTable(allocations) {
+  /** @type {(cell: (held: Allocation) => Child) => (row: AllocationRow) => Child} */
   const perRank = (cell) => (row) => row.ranks.map((held) => h("div", cell(held)));
   return table(mergeRanks(allocations).sort(byName), ({ name }) => name, {
     Name: (row) => [allocationLink(row), row.ranks.length > 1 && ` (${row.ranks.length} machines)`],
@@ -53,11 +68,18 @@ export function allocationsTable(allocations) {
   });
 }
 
-/** Returns a column with the time until a field of each item, or false if no item has that field. */
+/**
+ * Returns a column with the time until a field of each item, or false if no item has that field.
+ * @template {string} Field
+ * @param {Partial<Record<Field, number>>[]} items
+ * @param {Field} field
+ * @returns {false | ((item: Partial<Record<Field, number>>) => string)}
+ */
 function countdown(items, field) {
   return items.some((item) => item[field]) && ((item) => (item[field] ? timeUntil(item[field]) : "–"));
 }
 
+/** @param {Request} request */
 export function requested({ names, gpus, ports, cpus, memoryBytes }) {
   const parts = [
     gpus > 0 && count(gpus, "GPU"),
@@ -68,36 +90,51 @@ export function requested({ names, gpus, ports, cpus, memoryBytes }) {
   return parts.join(", ") + (names.length > 1 ? ` for ${names.length} instances` : "");
 }
 
-/** Merges the requests of each array of `portwarden submit` into its first one, with their number as `jobs`. */
+/**
+ * Merges the requests of each array of `portwarden submit` into its first one, with their number as `jobs`.
+ * @param {Request[]} requests
+ */
 export function mergeArrays(requests) {
+  /** @type {Map<string, Request & { jobs: number }>} */
   const rows = new Map();
   for (const request of requests) {
     const { array } = request;
     const key = array ? `${array} ${request.lease}` : request.ticket;
-    if (!rows.has(key)) rows.set(key, { ...request, jobs: 0 });
-    rows.get(key).jobs += 1;
+    const row = rows.get(key) ?? { ...request, jobs: 0 };
+    row.jobs += 1;
+    rows.set(key, row);
   }
   return [...rows.values()];
 }
 
-/** The search lists each job of an array. */
+/** @param {RequestRow} row */
+const isArray = ({ jobs = 1 }) => jobs > 1;
+
+/**
+ * The search lists each job of an array.
+ * @param {RequestRow} row
+ */
 const arrayLink = ({ array, jobs }) => h("a", { href: href("search", { q: `${array}-` }) }, `${array} (${jobs} jobs)`);
 
+/** @param {RequestRow[]} requests */
 export function requestsTable(requests) {
   return table(requests, ({ ticket }) => ticket, {
     Place: ({ position }) => position,
-    Name: (row) => (row.jobs > 1 ? arrayLink(row) : allocationLink(row)),
-    Owner: PLACE.Owner,
+    Name: (row) => (isArray(row) ? arrayLink(row) : allocationLink(row)),
+    Owner: ({ owner }) => ownerLabel(owner),
     Needs: requested,
     Priority: ({ priority, preemptible }) => [priority, preemptible && [" ", badge("preemptible")]],
     Waiting: ({ queuedAtMs }) => age(queuedAtMs),
     "Starts in": countdown(requests, "startsAtMs"),
     Reason: ({ reason = "unknown" }) => reason,
-    Action: requests.some(dequeueButton) && ((row) => (row.jobs > 1 ? stopArrayButton(row) : dequeueButton(row))),
+    Action: requests.some(dequeueButton) && ((row) => (isArray(row) ? stopArrayButton(row) : dequeueButton(row))),
   });
 }
 
-/** The causes of `HistoryEnd` that are not clear by their name. */
+/**
+ * The causes of `HistoryEnd` that are not clear by their name.
+ * @type {Record<string, string>}
+ */
 const CAUSES = {
   forced: "released by force",
   conflict: "reclaimed after a port conflict",
@@ -107,13 +144,17 @@ const CAUSES = {
   namespace_ended: "its network namespace ended",
 };
 
-/** Describes how an allocation has ended: "exit code 1", or "released by force by alice". */
+/**
+ * Describes how an allocation has ended: "exit code 1", or "released by force by alice".
+ * @param {NonNullable<HistoryRecord["end"]>} end
+ */
 export function ending({ cause, by, exitCode }) {
   if (exitCode !== undefined) return `exit code ${exitCode}`;
   const how = Object.hasOwn(CAUSES, cause) ? CAUSES[cause] : cause;
   return `${how}${by ? ` by ${ownerName(by)}` : ""}`;
 }
 
+/** @param {HistoryRecord[]} records */
 export function recordsTable(records) {
   const newestFirst = records.toSorted((a, b) => b.grantedAtMs - a.grantedAtMs);
   return table(newestFirst, ({ name, uid, grantedAtMs }) => `${name} ${uid} ${grantedAtMs}`, {

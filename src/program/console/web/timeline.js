@@ -5,6 +5,12 @@ import { clock, day, DAY_MS, heldFor, HOUR_MS, MINUTE_MS, percent, time } from "
 import { ownerName, ownerStyle } from "./owners.js";
 import { recordHref, workerLink } from "./widgets.js";
 
+/** @import { HistoryRecord } from "./messages.js" */
+
+/** @typedef {{ record: HistoryRecord, fromMs: number, untilMs?: number }} Bar */
+/** @typedef {{ title?: string | number, bars: Bar[] }} Row */
+/** @typedef {{ sinceMs: number, untilMs: number, unknownUntilMs?: number }} Period */
+
 const TICKS_MAX = 8;
 const TICK_STEPS_MS = [10 * MINUTE_MS, HOUR_MS, 3 * HOUR_MS, DAY_MS, 5 * DAY_MS, 15 * DAY_MS];
 /** Bars that overlap get lanes of their own, up to this number. */
@@ -13,14 +19,18 @@ const LANES_MAX = 8;
 const NAMED_FRACTION = 0.04;
 
 /**
- * Shows `workers`, which are `{ name, rows: [{ title, bars: [{ record, fromMs, untilMs }] }] }`.
+ * Shows the rows of each worker.
  *
  * The time before `period.unknownUntilMs` is hatched, because an empty row does not mean "nobody" there. The bars are
  * hidden from the keyboard and from screen readers, for which the page has the same records in a table.
+ * @param {{ name: string, rows: Row[] }[]} workers
+ * @param {Period} period
  */
 export function timeline(workers, period) {
   const { sinceMs, untilMs, unknownUntilMs = sinceMs } = period;
+  /** @param {number} ms */
   const width = (ms) => percent(ms, untilMs - sinceMs);
+  /** @param {Bar} bar */
   const bar = ({ record, fromMs, untilMs: endMs }) => {
     // After a step of the clock, the end can be earlier than the start.
     const ends = [fromMs, endMs ?? untilMs];
@@ -37,6 +47,7 @@ export function timeline(workers, period) {
       until - from > NAMED_FRACTION * (untilMs - sinceMs) && record.name,
     );
   };
+  /** @param {Row} row */
   const row = ({ title, bars }) =>
     h(
       "div.row",
@@ -47,6 +58,7 @@ export function timeline(workers, period) {
         lanes(bars).map((lane) => h("div.lane", lane.map(bar))),
       ),
     );
+  /** @param {number} ms */
   const tick = (ms) => h("span", { style: { left: width(ms - sinceMs) } }, clock(ms) === "00:00" ? day(ms) : clock(ms));
   return h(
     "div.timeline",
@@ -56,19 +68,24 @@ export function timeline(workers, period) {
   );
 }
 
+/** @param {Bar[]} bars */
 function lanes(bars) {
+  /** @type {Bar[][]} */
   const lanes = [[]];
   for (const bar of bars.toSorted((a, b) => a.fromMs - b.fromMs)) {
-    const lane = lanes.find((lane) => lane.length === 0 || lane.at(-1).untilMs <= bar.fromMs);
-    if (lane || lanes.length === LANES_MAX) (lane ?? lanes.at(-1)).push(bar);
+    const lane = lanes.find((lane) => lane.length === 0 || (lane.at(-1)?.untilMs ?? Infinity) <= bar.fromMs);
+    if (lane || lanes.length === LANES_MAX) (lane ?? lanes[LANES_MAX - 1]).push(bar);
     else lanes.push([bar]);
   }
   return lanes;
 }
 
-/** Returns round times of the browser's time zone. */
+/**
+ * Returns round times of the browser's time zone.
+ * @param {Period} period
+ */
 function ticks({ sinceMs, untilMs }) {
-  const stepMs = TICK_STEPS_MS.find((ms) => (untilMs - sinceMs) / ms <= TICKS_MAX) ?? TICK_STEPS_MS.at(-1);
+  const stepMs = TICK_STEPS_MS.find((ms) => (untilMs - sinceMs) / ms <= TICKS_MAX) ?? Math.max(...TICK_STEPS_MS);
   const offsetMs = new Date(untilMs).getTimezoneOffset() * MINUTE_MS;
   const firstMs = Math.ceil((sinceMs - offsetMs) / stepMs) * stepMs + offsetMs;
   return Array.from({ length: TICKS_MAX }, (_, at) => firstMs + at * stepMs).filter((ms) => ms < untilMs);

@@ -25,7 +25,14 @@ import {
 } from "../widgets.js";
 import { phaseNote } from "./fleet.js";
 
+/** @import { Child } from "../dom.js" */
+/** @import { Allocation, HistoryRecord, Request } from "../messages.js" */
+/** @import { Params } from "../route.js" */
+
+/** @typedef {[atMs: number | undefined, what: string, detail?: Child]} Step */
+
 const ADDRESSES_MAX = 16;
+/** @type {Record<string, string>} */
 const STOP_TITLES = {
   PREEMPTED: "Preempted",
   EVICTED: "Evicted",
@@ -36,19 +43,24 @@ const STOP_TITLES = {
 /** Without a time in the link, the page shows the last allocation with this name in this period. */
 const RECENT_MS = 7 * DAY_MS;
 
-/** Links from the history have a `uid` and the time `at` of the grant. Other links mean the newest holder of the name. */
+/**
+ * Links from the history have a `uid` and the time `at` of the grant. Other links mean the newest holder of the name.
+ * @param {Params} params
+ */
 export function allocationPage({ name = "", uid, at }) {
   if (!name) return [heading("Allocation"), empty("The link has no name")];
-  const isMeant = (found) => found && (!uid || found.uid === uid);
+  /** @param {Allocation | HistoryRecord} found */
+  const isMeant = (found) => !uid || found.uid === uid;
   const held = live.allocations.get(name);
+  /** @param {number} untilMs */
   const historyAt = (untilMs) => records({ name, untilMs, spanMs: 0 });
-  if (isMeant(held))
+  if (held && isMeant(held))
     return current(
       held,
       historyAt(held.grantedAtMs).value?.records.find((of) => of.uid === held.uid),
     );
-  if (!uid && !queue().value) return [title(name), loaded(queue())];
-  const request = !uid && queue().value.find(({ names }) => names.includes(name));
+  if (!uid && !queue().value) return [title(name), loaded(queue(), () => undefined)];
+  const request = !uid && queue().value?.find(({ names }) => names.includes(name));
   if (request) return waiting(name, request);
   const answer = Number(at) ? historyAt(Number(at)) : records({ name, spanMs: RECENT_MS });
   const record = answer.value?.records.find((of) => isMeant(of) && of.end);
@@ -61,11 +73,20 @@ export function allocationPage({ name = "", uid, at }) {
   return [title(name), loaded(answer, (value) => [gapNotice(value), none])];
 }
 
+/**
+ * @param {string} name
+ * @param {Child} [state]
+ * @param {Child} [action]
+ */
 function title(name, state, action) {
   const history = h("a.button", { href: href("history", { name, span: "30d" }) }, "History");
   return heading(name, state, h("div.buttons", history, action));
 }
 
+/**
+ * @param {string} name
+ * @param {Request} request
+ */
 function waiting(name, request) {
   const { owner, position, priority, preemptible, names, queuedAtMs, reason = "unknown" } = request;
   return [
@@ -86,18 +107,24 @@ function waiting(name, request) {
   ];
 }
 
+/**
+ * @param {Allocation} held
+ * @param {HistoryRecord} [record]
+ */
 function current(held, record) {
   const worker = live.workers.get(held.worker);
   const gpus = worker
-    ? gpusOf(worker, allocationsByWorker().get(held.worker), usage(held.worker).get(held.worker))
+    ? gpusOf(worker, allocationsByWorker().get(held.worker) ?? [], usage(held.worker).get(held.worker))
     : [];
   const own = gpus.filter(({ holders }) => holders.some(({ allocation }) => allocation === held));
-  const { ranks } = mergeRanks([...live.allocations.values()]).find(({ ranks }) => ranks.includes(held));
+  const ranks = mergeRanks([...live.allocations.values()]).find(({ ranks }) => ranks.includes(held))?.ranks ?? [];
+  /** @param {Allocation} rank */
   const rankLine = (rank) => h("p", allocationLink(rank), " on ", workerLink(rank.worker), " ", allocationBadge(rank));
   return [
     title(held.name, allocationBadge(held), [stopButton(held), stopArrayButton(held)]),
     held.notice && !held.stop && notice("", held.notice),
     held.state === "UNHEALTHY" &&
+      held.unhealthy &&
       notice("bad", `Unhealthy for ${age(held.unhealthy.atMs)}: ${held.unhealthy.reason ?? "no reason"}`),
     worker &&
       phaseNote(worker) &&
@@ -112,7 +139,7 @@ function current(held, record) {
       h(
         "div",
         held.ports.length > 0 && section("Addresses", addresses(held)),
-        own.length > 0 && section("GPUs", gpuRows(worker, own, held.owner)),
+        worker && own.length > 0 && section("GPUs", gpuRows(worker, own, held.owner)),
         ranks.length > 1 && section("Ranks", ranks.map(rankLine)),
         section("Life", life(held, record)),
       ),
@@ -121,57 +148,74 @@ function current(held, record) {
   ];
 }
 
-/** The cluster does not record the protocol of a port. The link assumes HTTP, which also keeps other schemes out. */
+/**
+ * The cluster does not record the protocol of a port. The link assumes HTTP, which also keeps other schemes out.
+ * @param {Allocation} allocation
+ */
 function addresses({ address, ports }) {
   const host = address.includes(":") && !address.startsWith("[") ? `[${address}]` : address;
   // An address such as `gpu1@example.com/?` would lead elsewhere than it seems to.
   const isPlain = /^([\w.-]+|\[[\da-f:.]+\])$/i.test(host);
+  /** @param {string} to */
   const link = (to) => (isPlain ? h("a", { href: `http://${to}/`, target: "_blank", rel: "noreferrer" }, to) : to);
+  /** @param {Allocation["ports"][number]} port */
   const item = ({ name, number }) => h("li", link(`${host}:${number}`), name && h("small", name));
   const rest = ports.length - ADDRESSES_MAX;
   return h("ul.addresses", ports.slice(0, ADDRESSES_MAX).map(item), rest > 0 && h("li", `and ${rest} more`));
 }
 
+/** @param {Allocation | HistoryRecord} of */
 function details(of) {
-  const { process, cgroup, container } = of.liveness ?? {};
+  // A record lacks the fields of a current allocation.
+  const held = "state" in of ? of : undefined;
+  const { process, cgroup, container } = held?.liveness ?? {};
   return facts({
     Owner: ownerLabel(of.owner),
     Program: of.program,
     Worker: workerLink(of.worker),
     GPUs: gpuIndexes(of),
     Ports: spans(portNumbers(of)),
-    CPUs: of.cpus > 0 && String(of.cpus),
-    "Host memory": of.memoryBytes > 0 && `${gib(of.memoryBytes)} GiB`,
-    "Time limit": of.endsAtMs && `${duration(of.timeMs)}, ${timeUntil(of.endsAtMs)} left`,
-    Preemptible: of.preemptible && "yes",
+    CPUs: held && held.cpus > 0 && String(held.cpus),
+    "Host memory": held && held.memoryBytes > 0 && `${gib(held.memoryBytes)} GiB`,
+    "Time limit": held?.endsAtMs && `${duration(held.timeMs)}, ${timeUntil(held.endsAtMs)} left`,
+    Preemptible: held?.preemptible && "yes",
     Labels: labelLinks(of.labels),
     Process: process && String(process.pid),
     Cgroup: cgroup,
     Container: container,
-    Lease: of.lease,
+    Lease: held?.lease,
     Uid: h("code", of.uid),
   });
 }
 
+/** @type {Record<string, string>} */
 const PHASE_STEPS = {
   RESERVED: "The program is starting, and has not been confirmed yet",
   BOUND: "Confirmed as running",
   LINGERING: "Lingers until there is proof that the program has ended",
 };
 
-/** Lists the steps of an allocation. Only its `record` has the request and the replaced ports, and it can be absent. */
+/**
+ * Lists the steps of an allocation. Only its `record` has the request and the replaced ports, and it can be absent.
+ * @param {Pick<Allocation, "grantedAtMs" | "grantedBy" | "worker" | "phase" | "reason" | "stop">} allocation
+ * @param {HistoryRecord} [record]
+ */
 function life({ grantedAtMs, grantedBy, worker, phase, reason, stop }, record) {
+  /** @param {string} [caller] */
   const by = (caller) => (caller ? ` by ${ownerName(caller)}` : "");
-  const waitMs = record && grantedAtMs - record.requestedAtMs;
+  const waitMs = record ? grantedAtMs - record.requestedAtMs : 0;
   const replaced = record?.ports.filter(({ untilMs }) => untilMs > 0 && untilMs !== record.end?.atMs) ?? [];
+  /** @type {(Step | undefined)[]} */
   const steps = [
     [record?.requestedAtMs, `Requested${by(grantedBy)}`],
     [grantedAtMs, `Granted on ${worker}`, waitMs > 0 && `after ${duration(waitMs)} in the queue`],
-    ...replaced.map((port) => [
-      port.untilMs,
-      `Port ${spans(portNumbers({ ports: [port] }))} was replaced`,
-      "another program used it",
-    ]),
+    ...replaced.map(
+      /** @returns {Step} */ (port) => [
+        port.untilMs,
+        `Port ${spans(portNumbers({ ports: [port] }))} was replaced`,
+        "another program used it",
+      ],
+    ),
     stop && [stop.atMs, STOP_TITLES[stop.cause] ?? `Asked to stop${by(stop.by)}`, stop.reason],
     record?.end && [
       record.end.atMs,
@@ -179,10 +223,13 @@ function life({ grantedAtMs, grantedBy, worker, phase, reason, stop }, record) {
       record.end.reason,
     ],
   ];
+  /** @type {(when: string, what: string, detail?: Child) => Child} */
   const step = (when, what, detail) => h("li", h("small", when), h("div", what, detail && h("small", detail)));
   return h(
     "ol.life",
-    steps.filter(Boolean).map(([atMs, ...rest]) => step(atMs ? exactTime(atMs) : "time unknown", ...rest)),
+    steps
+      .filter((known) => known !== undefined)
+      .map(([atMs, what, detail]) => step(atMs ? exactTime(atMs) : "time unknown", what, detail)),
     phase && step("now", PHASE_STEPS[phase] ?? phase, reason ?? `held for ${age(grantedAtMs)}`),
   );
 }

@@ -7,12 +7,19 @@ import { href } from "../route.js";
 import { badge, empty, heading, loaded, section, sentence, table, tile } from "../widgets.js";
 import { servicesTable } from "./services.js";
 
+/** @import { Child } from "../dom.js" */
+/** @import { Status } from "../messages.js" */
+/** @import * as wire from "../wire.js" */
+
+/** @typedef {Status["members"][number]} Member */
+
 export function clusterPage() {
   const answer = status();
   return [heading("Cluster", answer.value && h("p", h("code", answer.value.clusterId))), loaded(answer, overview)];
 }
 
-function overview({ members, problems, notes, leader, term = 0, node, revision = 0, version, featureLevel }) {
+/** @param {Status} status */
+function overview({ members, problems, notes, leader, term = "0", node, revision = "0", version, featureLevel }) {
   const voters = members.filter(({ isVoter }) => isVoter);
   const reachable = voters.filter(({ isReachable }) => isReachable).length;
   const spare = reachable - (Math.floor(voters.length / 2) + 1);
@@ -32,7 +39,7 @@ function overview({ members, problems, notes, leader, term = 0, node, revision =
       tile("Version", version, `feature level ${featureLevel}`),
     ),
     section("Problems", problems.length > 0 ? h("ul.problems", problems.map(problem)) : healthy),
-    troubled?.length > 0 && section("Services in trouble", servicesTable(troubled)),
+    troubled && troubled.length > 0 && section("Services in trouble", servicesTable(troubled)),
     section("Members", membersTable(members)),
     notes.length > 0 &&
       section(
@@ -45,6 +52,7 @@ function overview({ members, problems, notes, leader, term = 0, node, revision =
   ];
 }
 
+/** @param {wire.Problem} problem */
 function problem({ text, advice, subject }) {
   const link = subject && subjectHref(subject);
   return h(
@@ -54,13 +62,18 @@ function problem({ text, advice, subject }) {
   );
 }
 
-/** Members need no link, because they are on this page. */
+/**
+ * Members need no link, because they are on this page.
+ * @param {NonNullable<wire.Problem["subject"]>} subject
+ */
 function subjectHref({ allocation, worker }) {
   if (allocation) return href("allocation", { name: allocation });
   return worker && href("worker", { name: worker });
 }
 
+/** @param {Member[]} members */
 function membersTable(members) {
+  /** @type {(cell: (member: Member) => Child) => (member: Member) => Child} */
   const ifReachable = (cell) => (member) => (member.isReachable ? cell(member) : "unknown");
   const hasSpare = members.some(({ spare, pending, isReachable }) => spare && !pending && isReachable);
   return table(members, ({ id }) => id, {
@@ -71,8 +84,8 @@ function membersTable(members) {
     ],
     Role: ({ role, spare, pending }) => (pending ? "not joined yet" : spare ? "spare" : role),
     Address: ({ endpoint }) => endpoint,
-    Applied: ifReachable(({ applied = 0 }) => number(Number(applied))),
-    Lag: ifReachable(({ lag = 0 }) => `${number(Number(lag))} entries`),
+    Applied: ifReachable(({ applied = "0" }) => number(Number(applied))),
+    Lag: ifReachable(({ lag = "0" }) => `${number(Number(lag))} entries`),
     Version: ifReachable(({ version }) => version),
   });
 }

@@ -21,18 +21,28 @@ import {
   workerLink,
 } from "../widgets.js";
 
+/** @import { Gpu } from "../gpus.js" */
+/** @import { Allocation, Worker } from "../messages.js" */
+/** @import { Params } from "../route.js" */
+
+/** @typedef {{ worker: Worker, allocations: Allocation[], gpus: Gpu[] }} Machine */
+
 /** More workers are shown as a map by default. */
 const CARDS_MAX = 36;
 const TILES_MAX = 2000;
 const OWNERS_MAX = 12;
 const PORT_HOLDERS_MAX = 8;
 
+/** @param {Machine} machine */
 const needsAttention = ({ worker, gpus }) =>
   ["LOST", "UNVERIFIED"].includes(worker.phase) ||
   worker.ranges.some((range) => range.quarantinedCount > 0) ||
-  gpus.some((gpu) => gpu.quarantine || gpu.usage?.overused || gpu.usage?.foreign.length > 0);
+  gpus.some((gpu) => gpu.quarantine || gpu.usage?.overused || gpu.usage?.foreign.length);
 
-/** The choices of the filter "Show". */
+/**
+ * The choices of the filter "Show".
+ * @type {Map<string, [string, (machine: Machine) => boolean]>}
+ */
 const CONDITIONS = new Map([
   ["", ["All workers", () => true]],
   ["free", ["With free GPUs", ({ gpus }) => gpus.some(({ state }) => state === "free")]],
@@ -41,6 +51,7 @@ const CONDITIONS = new Map([
   ["problems", ["With problems", needsAttention]],
 ]);
 
+/** @param {Params} params */
 export function fleetPage({ q = "", owner = "", model = "", show = "", view = "" }) {
   if (live.workers.size === 0) {
     const hint =
@@ -52,7 +63,7 @@ export function fleetPage({ q = "", owner = "", model = "", show = "", view = ""
     const allocations = held.get(worker.name) ?? [];
     return { worker, allocations, gpus: gpusOf(worker, allocations, used.get(worker.name)) };
   });
-  const [, condition] = CONDITIONS.get(show) ?? CONDITIONS.get("");
+  const condition = CONDITIONS.get(show)?.[1] ?? (() => true);
   const shown = all
     .filter(condition)
     .filter(
@@ -110,7 +121,9 @@ export function fleetPage({ q = "", owner = "", model = "", show = "", view = ""
   ];
 }
 
+/** @param {Machine[]} all */
 function controls(all) {
+  /** @type {(values: string[], text: (value: string) => string) => string[][]} */
   const choices = (values, text) => [...new Set(values)].sort(compare).map((value) => [value, text(value)]);
   const owners = all.flatMap(({ allocations }) => allocations.map(({ owner }) => owner)).filter(Boolean);
   return filters(
@@ -136,6 +149,10 @@ function controls(all) {
   );
 }
 
+/**
+ * @param {Machine[]} shown
+ * @param {string} owner
+ */
 function totals(shown, owner) {
   const gpus = shown.flatMap(({ gpus }) => gpus);
   const held = gpus.filter(({ holders }) => holders.length > 0);
@@ -147,9 +164,12 @@ function totals(shown, owner) {
     .map(([state, amount]) => `${number(amount)} ${state}`);
   // Granted and used memory are comparable only for the same GPUs.
   const measured = held.filter(({ usage }) => usage);
-  const [used, granted] = [sum(measured, ({ usage }) => usage.usedBytes), sum(measured, (gpu) => gpu.grantedBytes)];
+  const [used, granted] = [
+    sum(measured, ({ usage }) => usage?.usedBytes ?? 0),
+    sum(measured, (gpu) => gpu.grantedBytes),
+  ];
   const unknown = measured.length < held.length ? `; ${number(held.length - measured.length)} unknown` : "";
-  const idle = measured.filter(({ usage }) => usage.idle);
+  const idle = measured.filter(({ usage }) => usage?.idle);
   const ranges = shown.flatMap(({ worker, allocations }) =>
     worker.ranges.map((range) => ({ ...range, ...portCounts(range, allocations) })),
   );
@@ -180,7 +200,7 @@ function totals(shown, owner) {
     tile(
       "Waiting requests",
       waiting ? number(sum(waiting, (of) => of.waiting)) : "?",
-      waiting?.length > 0 ? `of ${count(waiting.length, "owner")}` : "in the queue",
+      waiting?.length ? `of ${count(waiting.length, "owner")}` : "in the queue",
       href("queue", { owner }),
     ),
     tile(
@@ -192,7 +212,11 @@ function totals(shown, owner) {
   );
 }
 
-/** Shows how the GPUs are divided among the owners. A shared GPU counts by its granted memory. */
+/**
+ * Shows how the GPUs are divided among the owners. A shared GPU counts by its granted memory.
+ * @param {Gpu[]} gpus
+ * @param {string} selected
+ */
 function shares(gpus, selected) {
   const holders = Map.groupBy(
     gpus.flatMap(({ holders }) => holders),
@@ -200,8 +224,10 @@ function shares(gpus, selected) {
   );
   const owners = [...holders].map(([owner, all]) => ({ owner, gpus: sum(all, ({ fraction }) => fraction) }));
   owners.sort((a, b) => b.gpus - a.gpus || compare(a.owner, b.owner));
+  /** @param {(typeof owners)[number]} share */
   const part = ({ owner, gpus: own }) =>
     h("i.owned", { style: { ...ownerStyle(owner), width: percent(own, gpus.length) } });
+  /** @param {(typeof owners)[number]} share */
   const link = ({ owner, gpus }) =>
     h(
       "a",
@@ -224,13 +250,19 @@ function shares(gpus, selected) {
   );
 }
 
+/** @type {Record<string, string>} */
 const PHASE_NOTES = {
   LOST: "Its agent does not report. Programs may still run.",
   UNVERIFIED: "Restored from a backup. Unknown programs may run.",
 };
 
+/** @param {Worker} worker */
 export const phaseNote = ({ phase }) => PHASE_NOTES[phase] && h("p.phase-note", PHASE_NOTES[phase]);
 
+/**
+ * @param {Machine} machine
+ * @param {string} owner
+ */
 function workerCard({ worker, allocations, gpus }, owner) {
   return h(
     "article.card",
@@ -252,8 +284,14 @@ function workerCard({ worker, allocations, gpus }, owner) {
   );
 }
 
-/** Names the allocations that have no GPU, and so no bar. */
+/**
+ * Names the allocations that have no GPU, and so no bar.
+ * @param {Worker} worker
+ * @param {Allocation[]} allocations
+ * @param {string} selected
+ */
 function portHolders(worker, allocations, selected) {
+  /** @param {Allocation} allocation */
   const holder = ({ name, owner, ports }) =>
     h(
       "a.grant.owned",
@@ -277,6 +315,10 @@ function portHolders(worker, allocations, selected) {
   );
 }
 
+/**
+ * @param {Machine} machine
+ * @param {string} owner
+ */
 function mapTile({ worker, allocations, gpus }, owner) {
   const { name, phase, ranges } = worker;
   const ports = () =>
@@ -299,6 +341,7 @@ function mapTile({ worker, allocations, gpus }, owner) {
   );
 }
 
+/** @param {boolean} isMap */
 function legend(isMap) {
   const entries = isMap
     ? {

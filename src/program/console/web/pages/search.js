@@ -12,8 +12,14 @@ import { href } from "../route.js";
 import { allocationsTable, recordsTable, requestsTable } from "../tables.js";
 import { badge, empty, gapNotice, heading, labelLinks, loaded, section, table, workerLink } from "../widgets.js";
 
+/** @import { Worker } from "../messages.js" */
+/** @import { Records } from "../poll.js" */
+/** @import { Params } from "../route.js" */
+
+/** @param {Params} params */
 export function searchPage({ q = "" }) {
   const words = q.toLowerCase().split(/\s+/).filter(Boolean);
+  /** @type {(texts: (string | undefined)[], labels?: string[], ports?: { number: number }[]) => boolean} */
   const matches = (texts, labels = [], ports = []) =>
     words.every((word) => {
       if (word.includes("=")) return labels.some((label) => label.toLowerCase() === word);
@@ -37,7 +43,7 @@ export function searchPage({ q = "" }) {
   const workers = [...live.workers.values()].filter((of) =>
     matches([of.name, of.address, models(of)], of.labels, blockedPorts(of)),
   );
-  const port = /^[1-9]\d*$/.test(q.trim()) && Number(q);
+  const port = /^[1-9]\d*$/.test(q.trim()) ? Number(q) : 0;
   const isManaged = [...live.workers.values()].some(({ ranges }) =>
     ranges.some(({ first, last }) => first <= port && port <= last),
   );
@@ -63,7 +69,10 @@ export function searchPage({ q = "" }) {
   ];
 }
 
-/** Returns the ports of a worker that are neither free nor held. */
+/**
+ * Returns the ports of a worker that are neither free nor held.
+ * @param {Worker} worker
+ */
 function blockedPorts({ ranges, reserved }) {
   return [
     ...ranges.flatMap(({ quarantined }) =>
@@ -74,7 +83,12 @@ function blockedPorts({ ranges, reserved }) {
   ];
 }
 
+/**
+ * @param {Worker[]} workers
+ * @param {number} port
+ */
 function workersTable(workers, port) {
+  /** @param {Worker} worker */
   const state = (worker) => blockedPorts(worker).find(({ number }) => number === port)?.state;
   return table(workers.sort(byName), ({ name }) => name, {
     Name: ({ name }) => workerLink(name),
@@ -86,7 +100,9 @@ function workersTable(workers, port) {
   });
 }
 
+/** @param {number} port */
 function earlierHolders(port) {
+  /** @param {Records} answer */
   const show = (answer) => {
     const ended = answer.records.filter(({ end }) => end);
     return [gapNotice(answer), ended.length > 0 ? recordsTable(ended) : empty("The history has no earlier holder")];

@@ -1,7 +1,7 @@
 // The services of schedulers with their health, and one service with its servers and its obstacles.
 
 import { h } from "../dom.js";
-import { age, count, duration, gpuIndexes, portNumbers } from "../format.js";
+import { age, count, duration, gpuIndexes, portNumbers, spans } from "../format.js";
 import { ownerLabel } from "../owners.js";
 import { services } from "../poll.js";
 import { href } from "../route.js";
@@ -19,11 +19,16 @@ import {
   workerLink,
 } from "../widgets.js";
 
+/** @import { Service } from "../messages.js" */
+/** @import { Params } from "../route.js" */
+/** @import * as wire from "../wire.js" */
+
 export function servicesPage() {
   const answer = services();
+  /** @param {Service[]} all */
   const show = (all) =>
     all.length > 0
-      ? servicesTable(all.toSorted((a, b) => b.isInTrouble - a.isInTrouble))
+      ? servicesTable(all.toSorted((a, b) => Number(b.isInTrouble) - Number(a.isInTrouble)))
       : empty("No services", "A service appears here once a scheduler calls `Reconcile` for it.");
   return [
     heading("Services", answer.value && h("p", count(answer.value.length, "service"))),
@@ -31,17 +36,24 @@ export function servicesPage() {
   ];
 }
 
-/** The count is unknown between an election and the next call. */
+/**
+ * The count is unknown between an election and the next call.
+ * @param {number} [number]
+ * @param {number} [wanted]
+ */
 const part = (number, wanted) => `${number ?? "?"} of ${wanted ?? "?"}`;
+/** @param {Service} service */
 const lastCall = ({ count, lastCallMs }) => `${count === undefined ? "over " : ""}${duration(lastCallMs)} ago`;
 
+/** @param {Service[]} all */
 export function servicesTable(all) {
   return table(all, ({ caller, serverPrefix }) => `${caller} ${serverPrefix}`, {
     Name: ({ name, serverPrefix }) => h("a", { href: href("service", { name, prefix: serverPrefix }) }, name),
     State: ({ state }) => badge(state),
     Owner: ({ owner, caller }) => (caller ? ownerLabel(owner) : "–"),
     Ready: ({ ready, count }) => part(ready, count),
-    "Up to date": ({ upToDate, count }) => h("span.quota", part(upToDate, count), count > 0 && meter(upToDate, count)),
+    "Up to date": ({ upToDate, count }) =>
+      h("span.quota", part(upToDate, count), count ? meter(upToDate ?? 0, count) : undefined),
     Version: ({ version = "–" }) => version,
     Workers: ({ workers }) => String(workers),
     "Last call": lastCall,
@@ -49,7 +61,10 @@ export function servicesTable(all) {
   });
 }
 
-/** Several callers can have a service of one name. The prefix of their servers tells them apart. */
+/**
+ * Several callers can have a service of one name. The prefix of their servers tells them apart.
+ * @param {Params} params
+ */
 export function servicePage({ name = "", prefix }) {
   const answer = services(name);
   const service = answer.value?.find((found) => found.name === name && (!prefix || found.serverPrefix === prefix));
@@ -60,6 +75,7 @@ export function servicePage({ name = "", prefix }) {
   ];
 }
 
+/** @param {Service} service */
 function details(service) {
   const { ready, upToDate, version, workers, obstacles, summary, servers } = service;
   const causes = obstacles.length > 0 ? obstacles.map(obstacle) : summary && h("li", sentence(summary));
@@ -75,7 +91,8 @@ function details(service) {
   ];
 }
 
-function obstacle({ kind, message, name, worker }) {
+/** @param {wire.Obstacle} obstacle */
+function obstacle({ kind, message, name = "", worker = "" }) {
   const log =
     kind === "START_FAILED" &&
     h(
@@ -89,6 +106,7 @@ function obstacle({ kind, message, name, worker }) {
   return h("li", h("strong", sentence(message)), log);
 }
 
+/** @param {Service["servers"]} servers */
 function serversTable(servers) {
   return table(servers, ({ name }) => name, {
     Name: allocationLink,
@@ -96,7 +114,7 @@ function serversTable(servers) {
     Version: ({ version }) => version,
     Worker: ({ worker }) => workerLink(worker),
     GPUs: (held) => gpuIndexes(held) || "–",
-    Ports: (held) => portNumbers(held) || "–",
+    Ports: (held) => spans(portNumbers(held)) || "–",
     Age: ({ grantedAtMs }) => age(grantedAtMs),
   });
 }

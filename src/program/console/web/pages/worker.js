@@ -12,8 +12,12 @@ import { allocationsTable } from "../tables.js";
 import { badge, empty, facts, heading, labelLinks, section, table } from "../widgets.js";
 import { phaseNote } from "./fleet.js";
 
+/** @import { Worker } from "../messages.js" */
+/** @import { Params } from "../route.js" */
+
 const SOURCES = { OPERATOR: "an operator", CONFLICT: "a holder's report", OBSERVED: "the agent" };
 
+/** @param {Params} params */
 export function workerPage({ name = "" }) {
   const worker = live.workers.get(name);
   if (!worker)
@@ -58,6 +62,7 @@ export function workerPage({ name = "" }) {
   ];
 }
 
+/** @param {Worker} worker */
 function quarantines({ name, gpus, ranges }) {
   const all = [
     ...gpus
@@ -67,6 +72,7 @@ function quarantines({ name, gpus, ranges }) {
       .flatMap(({ quarantined }) => quarantined)
       .map((port) => ({ ...port, what: `port ${port.number}`, target: { ports: [port.number] } })),
   ];
+  /** @param {(typeof all)[number]} quarantine */
   const lift = ({ what, target }) => liftButton(name, what, target);
   return (
     all.length > 0 &&
