@@ -63,10 +63,13 @@ def indent_lists(text: str) -> str:
     """
     original, lines = text.split("\n"), text.split("\n")
     for token in MarkdownIt().parse(text):
+        if token.map is None:
+            continue
+
+        first, end = token.map
         if token.type.endswith("list_open") and token.level == 0:
-            lines[token.map[0]] = "\n" + lines[token.map[0]]
+            lines[first] = "\n" + lines[first]
         elif token.type == "list_item_open":
-            first, end = token.map
             for number in range(first + 1, end):
                 lines[number] = " " * (3 - len(token.info + token.markup)) + lines[number]
             if "" in original[first : end - 1]:

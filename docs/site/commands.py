@@ -19,7 +19,7 @@ def discover(program: str) -> list[list[str]]:
     with tempfile.TemporaryDirectory() as directory:
         subprocess.run([program, "man", directory], check=True)
         pages = [page.read_text() for page in Path(directory).glob("portwarden-*.1")]
-    names = (re.search(r"SYNOPSIS\n\\fBportwarden (.*?)\\fR", page)[1] for page in pages)
+    names = (re.findall(r"SYNOPSIS\n\\fBportwarden (.*?)\\fR", page)[0] for page in pages)
     return sorted(name.replace("\\-", "-").split() for name in names)
 
 

@@ -153,7 +153,7 @@ class Machine(ExitStack):
           `varying` may differ, as long as it still matches.
         """
         _, *parts = re.split(r"^(\w*)\$ ((?:.*\\\n)*.*)\n", session, flags=re.MULTILINE)
-        for user, command, shown in zip(parts[::3], parts[1::3], parts[2::3]):
+        for user, command, shown in zip(parts[::3], parts[1::3], parts[2::3], strict=True):
             if command.startswith("export "):
                 self._exports += command + "\n"
             elif named := re.fullmatch(r"(.* &) (\w+)=\$!", command, re.DOTALL):

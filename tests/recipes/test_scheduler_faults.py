@@ -84,7 +84,7 @@ def test_logins_hang_on_a_worker(site: Site) -> None:
 
 
 def test_workers_behind_one_address(site: Site) -> None:
-    for worker, ports in zip(WORKERS, ["20000-20099", "20100-20199"]):
+    for worker, ports in zip(WORKERS, ["20000-20099", "20100-20199"], strict=True):
         flags = ["--advertise=203.0.113.5", f"--range=service={ports}"]
         site.cluster.run("worker", "apply", worker, *flags)
 

@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # The first process of a machine: it prepares the new namespaces, and keeps them alive. It starts on the machine's disk,
 # and `Hardware::boot` sets the variables.
 set -e
@@ -27,12 +28,12 @@ exec 3<&- 4<&- 5<&-
 
 cat /proc/sys/kernel/random/uuid >boot_id
 bind boot_id /proc/sys/kernel/random/boot_id
-echo "$NAME" >/etc/machine-id
+echo "${NAME:?}" >/etc/machine-id
 
 for user in root:0 sshd:99 alice:$FIRST_UID bob:$((FIRST_UID + 1)) carol:$((FIRST_UID + 2)) exporter:$((FIRST_UID + 3)); do
     name=${user%:*} id=${user#*:}
     echo "$name:*:$id:$id::/home/$name:/bin/sh"
-    [ -e /home/$name ] || install -d -o $id /home/$name
+    [ -e "/home/$name" ] || install -d -o "$id" "/home/$name"
 done >/etc/passwd
 
 # All users and all machines have the same key.

@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Gives a machine the device nodes of four GPUs, an address besides loopback, and an account that enforcement exempts.
 set -e
 chmod -R a+rx /run/lib
