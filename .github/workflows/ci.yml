@@ -22,6 +22,7 @@ jobs:
         # Each line is a job. .ci/run has the commands of the steps.
         steps:
           - format dependencies lints client docs rules
+          - lint_shell lint_javascript lint_python lint_go lint_workflows alerts
           - tests slow
           - python console site demo
           - libraries api protos interop
@@ -35,7 +36,7 @@ jobs:
         exclude:
           - steps: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 'full' || '' }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
           # The steps `protos`, `rules` and `upgrade` need the commit in tests/upgrade/baseline.
@@ -46,6 +47,13 @@ jobs:
         with:
           key: ${{ matrix.steps }}
       - uses: taiki-e/install-action@nextest
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
+      # The machines of the tests search /usr/local/bin first, where the runner has an older Node.js.
+      - name: Give the tests this Node.js
+        if: matrix.steps == 'full'
+        run: sudo ln -sf "$(command -v node)" /usr/local/bin/node
       # Not every Ubuntu has python3-torch. This is the version of Debian 12. The machines of the tests cannot see /home.
       - name: Install PyTorch
         if: matrix.steps == 'full'

@@ -21,7 +21,7 @@ jobs:
           - { architecture: x86_64, runner: ubuntu-24.04 }
           - { architecture: aarch64, runner: ubuntu-24.04-arm }
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Install the toolchain of rust-toolchain.toml, and get the dependencies
@@ -36,7 +36,7 @@ jobs:
           /rust/bin/cargo build --frozen --release --package portwarden
       - name: Build and test the packages
         run: sudo -E env "HOME=$HOME" "PATH=$PATH" PORTWARDEN_BINARY=target/release/portwarden .ci/run packages
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.architecture }}
           path: target/dist
@@ -52,7 +52,7 @@ jobs:
     env:
       COMPOSE_FILE: deploy/compose.yaml
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Build the image
@@ -70,10 +70,10 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           path: target/built
       # Both jobs have built the wheels of the Python packages.
