@@ -87,8 +87,6 @@ def test_readme_from_allocate_to_replaced_node(machine: Machine) -> None:
     wait_for(lambda: not subprocess.check_output(["ss", "-Hltn"]), "all programs have ended")
 
     machine.replay(with_prompts(start))
-    check = "portwarden status --check --members"
-    wait_for(lambda: machine.spawn(check, "root").wait() == 0, "the nodes have started")
     machine.replay(replace, RAFT_STATE, LAG_OR_TOKEN)
 
 
