@@ -58,8 +58,11 @@ def start_cluster_of_readme(machine: Machine) -> Client:
     machine.stand_in("pip", 'test "$*" = "install ./clients/python"')
 
     machine.replay(with_prompts(start))
-    machine.replay("$ python3 hello.py\nServing HTTP on 127.0.0.1 port 20000 …\n")
+    # The real `pip install` gives the agent time to register its worker.
     pw = machine.enter_context(Client("127.0.0.1:7601", timeout=TIMEOUT))
+    wait_for(lambda: any(found.phase == "READY" for found in pw.workers()), "gpu1 is ready")
+
+    machine.replay("$ python3 hello.py\nServing HTTP on 127.0.0.1 port 20000 …\n")
     assert not any(held.fills_slot for held in pw.allocations())
     return pw
 
