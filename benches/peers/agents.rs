@@ -5,7 +5,6 @@
 //! the default interval. Only its samples are made up. They show eight GPUs, and four running
 //! instances with one port and one GPU each.
 
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -159,7 +158,7 @@ async fn agent(
     mut endpoints: Vec<String>,
     counters: Rc<Counters>,
     starts: Rc<Semaphore>,
-) -> anyhow::Result<Infallible> {
+) -> anyhow::Result<!> {
     sleep(START_DELAY * number).await;
     let starting = starts.acquire().await?;
     endpoints.rotate_left(number as usize % 3);

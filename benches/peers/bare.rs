@@ -15,14 +15,13 @@
 //! no Raft, no table and no checks, and only the first program decodes requests.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::fs::{File, OpenOptions};
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command as Program;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -32,6 +31,7 @@ use futures::stream::{BoxStream, FuturesUnordered, StreamExt as _};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use portwarden_dialer::coalesce::{Coalesced, channel};
 use portwarden_loadgen::callers::Turns;
 use portwarden_loadgen::load::{Caller, Done};
@@ -176,7 +176,7 @@ fn follower(address: &str) -> WriteQueue {
         let requests = futures::stream::poll_fn(move |cx| {
             asked.poll_recv(cx).map(|next| {
                 next.map(|(forwarded, done)| {
-                    sent.lock().unwrap_or_else(PoisonError::into_inner).push_back(done);
+                    sent.lock().push_back(done);
                     forwarded
                 })
             })
@@ -186,7 +186,7 @@ fn follower(address: &str) -> WriteQueue {
         let answers = grpc.streaming(Request::new(requests), path, codec).await;
         let mut answers = answers.expect("the other one serves").into_inner();
         while let Ok(Some(_)) = answers.message().await {
-            let done = waiting.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+            let done = waiting.lock().pop_front();
             let _ = done.map(|done: oneshot::Sender<()>| done.send(()));
         }
     });
@@ -272,10 +272,10 @@ where
     B: HttpBody<Error: Into<StdError> + Send> + Send + 'static,
 {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use portwarden_client::{Client, Options};
 use portwarden_loadgen::load::{Caller, Report};
 use portwarden_loadgen::workload::{Args, Bench, Workload, leader_first};
@@ -72,7 +72,7 @@ impl Ours {
     }
 
     fn nodes(&self) -> MutexGuard<'_, Vec<Node>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.nodes.lock()
     }
 
     fn start_node(&self, at: usize) -> anyhow::Result<()> {

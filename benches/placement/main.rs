@@ -71,7 +71,7 @@ fn measure(runs: u64, has_lists: bool, policy: impl Fn() -> Placer) -> Curve {
     curve
 }
 
-fn main() -> std::io::Result<()> {
+fn main() -> anyhow::Result<()> {
     let runs = if std::env::args().any(|arg| arg == "--bench") { RUNS } else { 1 };
     let [with, without] = [true, false].map(|has_lists| {
         [
@@ -85,7 +85,7 @@ fn main() -> std::io::Result<()> {
         println!("| {policy} | {:.1} % | {:.1} % |", with[100], without[100]);
     }
     if let Some(file) = std::env::args().find(|arg| arg.ends_with(".svg")) {
-        std::fs::write(file, plot::svg(&with))?;
+        plot::draw(&file, &with)?;
     }
     let ([.., (_, with)], [(_, best_fit), .., (_, without)]) = (with, without);
     assert!(with[100] >= GOAL_WITH_LISTS, "portwarden grants too little with lists of models");

@@ -7,7 +7,7 @@ use portwarden_table::lab::{DAY, HOUR, Job, Lab, MINUTE};
 use portwarden_table::{Millis, RequestOptions};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::workload::MACHINE;
 

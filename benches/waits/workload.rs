@@ -5,7 +5,7 @@ use itertools::Itertools as _;
 use portwarden_table::lab::SECOND;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// The number of GPUs of each machine.
 pub const MACHINE: u32 = 8;

@@ -26,7 +26,7 @@ spec:
         - {key: amd.com/gpu, operator: Exists}
       containers:
         - name: agent
-          image: portwarden:0.10.0
+          image: portwarden:0.11.0-dev
           args:
             - agent
             - --worker=$(NODE_NAME)

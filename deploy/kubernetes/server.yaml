@@ -83,7 +83,7 @@ spec:
                 matchLabels: {app: portwarden}
       containers:
         - name: portwarden
-          image: portwarden:0.10.0
+          image: portwarden:0.11.0-dev
           args:
             - serve
             - --data-dir=/var/lib/portwarden

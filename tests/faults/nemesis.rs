@@ -13,7 +13,7 @@ use portwarden_harness::history::Record;
 use portwarden_runner::lossy_fs::Cut;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::rig::net::{Blocked, block, cut, drop_large, lose};
 use crate::rig::{NODE_PORTS, NodeState, Rig};
@@ -220,7 +220,7 @@ fn ids(rig: &Rig, nodes: &[usize]) -> String {
 
 /// Kills up to `count` random running nodes.
 fn kill_some(rig: &mut Rig, rng: &mut StdRng, count: usize) -> Option<(String, End)> {
-    let nodes = rig.running().into_iter().choose_multiple(rng, count);
+    let nodes = rig.running().into_iter().sample(rng, count);
     (!nodes.is_empty()).then(|| kill(rig, nodes, |rig, at| rig.kill(at, None)))
 }
 
@@ -239,7 +239,7 @@ fn kill_all(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End
 /// Suspends one node up to a majority with SIGSTOP.
 fn pause(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)> {
     let count = rng.random_range(1..=rig.majority());
-    let nodes = rig.running().into_iter().choose_multiple(rng, count);
+    let nodes = rig.running().into_iter().sample(rng, count);
     nodes.iter().for_each(|at| rig.pause(*at));
     let what = ids(rig, &nodes);
     let end = move |rig: &mut Rig| nodes.iter().for_each(|at| rig.resume(*at));
@@ -263,7 +263,7 @@ fn power_cut(rig: &mut Rig, rng: &mut StdRng, all: bool) -> Option<(String, End)
     let power_loss = |at: &usize| rig.nodes[*at].disk.is_lossy();
     let nodes: Vec<_> = rig.running().into_iter().filter(power_loss).collect();
     let count = rng.random_range(1..=nodes.len().max(1));
-    let nodes = nodes.into_iter().choose_multiple(rng, count);
+    let nodes = nodes.into_iter().sample(rng, count);
     // All nodes must be dead before the first disk loses its writes.
     nodes.iter().for_each(|at| rig.kill(*at, None));
     let cut = |rig: &mut Rig, at: usize| {
@@ -406,7 +406,7 @@ fn narrow_links(rig: &mut Rig, rng: &mut StdRng, clients: &Clients) -> Option<(S
 fn slow_link(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)> {
     let count = rng.random_range(1..=rig.nodes.len());
     let slow = (0..rig.nodes.len()).filter(|at| rig.nodes[*at].proxy.is_some());
-    let slow = slow.choose_multiple(rng, count);
+    let slow = slow.sample(rng, count);
     let by = Duration::from_millis(rng.random_range(5..700));
     let set = |rig: &Rig, slow: &[usize], by| {
         let proxies = slow.iter().filter_map(|at| rig.nodes[*at].proxy.as_ref());
@@ -455,7 +455,7 @@ fn firewall(rig: &mut Rig, blocked: Blocked) -> Option<(String, End)> {
 fn some_lossy_nodes(rig: &Rig, rng: &mut StdRng) -> Option<Vec<usize>> {
     let count = rng.random_range(1..=rig.nodes.len());
     let lossy = (0..rig.nodes.len()).filter(|at| rig.nodes[*at].disk.is_lossy());
-    Some(lossy.choose_multiple(rng, count)).filter(|nodes| !nodes.is_empty())
+    Some(lossy.sample(rng, count)).filter(|nodes| !nodes.is_empty())
 }
 
 /// Makes each sync of some disks take 20 ms to 2 s.

@@ -22,7 +22,7 @@ use portwarden_harness::history::{Record, Recorder};
 use portwarden_runner::network::Host;
 use portwarden_runner::node::Process;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
 
 use crate::rig::certificates::Certificates;

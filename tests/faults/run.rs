@@ -20,7 +20,7 @@ use portwarden_planted::CHOSEN;
 use portwarden_proto::v1;
 use portwarden_runner::network::Host;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 

@@ -13,7 +13,7 @@ use portwarden_grpc::replay::{Request, Response};
 use portwarden_harness::caller::{Caller, Ended};
 use portwarden_harness::workload::hot_claim;
 use portwarden_proto::v1;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 
@@ -91,7 +91,7 @@ fn choose_narrow_links(
     let nodes = 0..rig.nodes.len();
     let mut majority = if leader_dies { Vec::new() } else { vec![leader] };
     let followers = nodes.clone().filter(|at| *at != leader);
-    majority.extend(followers.choose_multiple(rng, rig.majority() - majority.len()));
+    majority.extend(followers.sample(rng, rig.majority() - majority.len()));
 
     let links = nodes.clone().cartesian_product(nodes).filter(|(from, to)| from != to);
     let is_needed = |from, to| majority.contains(&from) && majority.contains(&to);

@@ -16,9 +16,9 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufWriter, Write};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use portwarden_grpc::replay::{Request, Response};
 use portwarden_proto::v1;
 use serde::{Deserialize, Serialize};
@@ -386,8 +386,8 @@ impl Recorder {
         Ok(recorder)
     }
 
-    fn out(&self) -> std::sync::MutexGuard<'_, Out> {
-        self.out.lock().unwrap_or_else(PoisonError::into_inner)
+    fn out(&self) -> parking_lot::MutexGuard<'_, Out> {
+        self.out.lock()
     }
 
     /// The current time in nanoseconds since the start. The caller holds the lock, and two records

@@ -42,10 +42,11 @@ fn stop_passing_on_ignored_signals() {
     }
 }
 
-/// The directory, such as `target/debug`, whose subdirectory `deps` has this test.
+/// The directory, such as `target/debug`, below whose subdirectory `build` this test is.
 fn profile_dir() -> PathBuf {
     let test = std::env::current_exe().expect("the path of this test");
-    test.ancestors().nth(2).expect("a directory in `target`").into()
+    let build = test.ancestors().find(|dir| dir.ends_with("build"));
+    build.and_then(Path::parent).expect("a directory in `target`").into()
 }
 
 /// Runs any command until it ends. Panics if it fails.

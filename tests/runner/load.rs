@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 
 use crate::cli::binary;
@@ -88,7 +88,7 @@ impl Load {
 
     /// The allocations that the clients got so far, including the released ones.
     pub fn granted(&self) -> MutexGuard<'_, Vec<Value>> {
-        self.granted.lock().expect("no client panicked")
+        self.granted.lock()
     }
 
     /// The loop of one client.
@@ -114,7 +114,7 @@ impl Load {
             if now == LastReply::Unknown {
                 self.failed.fetch_add(1, Ordering::AcqRel);
             }
-            self.replies.lock().expect("no client panicked").insert(name, now);
+            self.replies.lock().insert(name, now);
         }
     }
 
@@ -123,7 +123,7 @@ impl Load {
         assert_unique(listed);
         let name = |a: &Value| a["name"].as_str().expect("a name").to_string();
         let table: BTreeMap<_, _> = listed.iter().map(|a| (name(a), a)).collect();
-        let replies = self.replies.into_inner().expect("no client panicked");
+        let replies = self.replies.into_inner();
         for (name, reply) in &replies {
             match reply {
                 LastReply::Granted(allocation) => {

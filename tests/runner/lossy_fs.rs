@@ -20,16 +20,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use fuser::{
-    BackgroundSession, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem,
-    FopenFlags, Generation, INodeNo, LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr,
+    BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
+    Generation, INodeNo, LockOwner, Mode, MountOption, OpenFlags, Owner, RenameFlags, ReplyAttr,
     ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs,
-    ReplyWrite, Request, TimeOrNow, WriteFlags,
+    ReplyWrite, Request, SecurityContext, SetAttr, WriteFlags,
 };
-use rand::Rng;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 const PAGE_BYTES: usize = 4096;
@@ -58,13 +59,12 @@ struct SyncGate(Mutex<bool>, Condvar);
 
 impl SyncGate {
     fn set_closed(&self, closed: bool) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = closed;
+        *self.0.lock() = closed;
         self.1.notify_all();
     }
 
     fn wait(&self) {
-        let closed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        drop(self.1.wait_while(closed, |closed| *closed));
+        self.1.wait_while(&mut self.0.lock(), |closed| *closed);
     }
 }
 
@@ -209,7 +209,7 @@ impl Disk {
     }
 
     fn tree(&self) -> MutexGuard<'_, Tree> {
-        self.tree.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tree.lock()
     }
 }
 
@@ -356,7 +356,7 @@ impl LossyFs {
     }
 
     fn tree(&self) -> MutexGuard<'_, Tree> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -392,22 +392,13 @@ impl Filesystem for LossyFs {
         &self,
         _: &Request,
         id: INodeNo,
-        _mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
-        _ctime: Option<std::time::SystemTime>,
-        _fh: Option<FileHandle>,
-        _crtime: Option<std::time::SystemTime>,
-        _chgtime: Option<std::time::SystemTime>,
-        _bkuptime: Option<std::time::SystemTime>,
-        _flags: Option<BsdFileFlags>,
+        changes: SetAttr,
+        _: Option<FileHandle>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let mut tree = self.tree();
-        let resized = match size {
+        let resized = match changes.size {
             Some(size) => tree.file(id).map(|file| file.resize(size as usize)),
             None => Ok(()),
         };
@@ -422,8 +413,10 @@ impl Filesystem for LossyFs {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        _mode: u32,
-        _umask: u32,
+        _mode: Mode,
+        _umask: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let dir = Inode::Dir { names: BTreeMap::new(), synced: BTreeMap::new() };
@@ -446,6 +439,7 @@ impl Filesystem for LossyFs {
         new_parent: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let mut tree = self.tree();
@@ -462,7 +456,14 @@ impl Filesystem for LossyFs {
         );
     }
 
-    fn open(&self, _: &Request, id: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(
+        &self,
+        _: &Request,
+        id: INodeNo,
+        flags: OpenFlags,
+        _kill_suid_gid: bool,
+        reply: ReplyOpen,
+    ) {
         let mut tree = self.tree();
         match tree.file(id) {
             Ok(file) => {
@@ -480,9 +481,12 @@ impl Filesystem for LossyFs {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        _mode: u32,
-        _umask: u32,
-        _flags: i32,
+        _mode: Mode,
+        _umask: Mode,
+        _: OpenFlags,
+        _kill_suid_gid: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         match self.tree().make(parent, name, Inode::File(File::default())) {

@@ -3,7 +3,6 @@
 //! The client library retries requests and translates errors. Tests that check the status of a
 //! response, or the behaviour of a specific node, use [`NodeClient`] instead.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
@@ -154,7 +153,7 @@ pub fn unfinished_message(bytes: u32) -> Bytes {
 
 /// A gRPC request that never ends. It contains an [`unfinished_message`].
 pub fn unfinished_request(path: &str, message: &Bytes) -> http::Request<Body> {
-    let message = stream::iter([Ok::<_, Infallible>(message.clone())]);
+    let message = stream::iter([Ok::<_, !>(message.clone())]);
     let body = axum::body::Body::from_stream(message.chain(stream::pending()));
     let request = http::Request::post(path)
         .version(Version::HTTP_2)

@@ -12,7 +12,7 @@ use portwarden_client::{Client, ClientError};
 use portwarden_server::NodeId;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::sleep;
 
 use crate::cluster::NodeState;
@@ -96,7 +96,7 @@ impl Sim {
     fn choose_faulty(&self, rng: &mut StdRng) -> Vec<usize> {
         let (voters, learners) = self.voters_and_learners();
         let minority = (voters.len() - 1) / 2;
-        let mut faulty = voters.into_iter().choose_multiple(rng, minority);
+        let mut faulty = voters.into_iter().sample(rng, minority);
         faulty.extend(learners.into_iter().filter(|_| rng.random()));
         faulty
     }

@@ -9,13 +9,12 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use clap::Parser as _;
+use parking_lot::Mutex;
 use portwarden_planted::{ALL, Bug, CHOSEN};
-use portwarden_util::guard;
 
 use crate::HUNT_ARGUMENTS;
 use crate::entropy::real_now;
@@ -153,12 +152,12 @@ fn search(args: &HuntArgs, chosen: &ChosenBug, clean_seeds: &Mutex<BTreeSet<u64>
         ..Args::parse_from(["scripts/simulate"])
     };
     let simulate = |seed, run| {
-        if run == Run::Control && guard(clean_seeds).contains(&seed) {
+        if run == Run::Control && clean_seeds.lock().contains(&seed) {
             return Ok(None);
         }
         let summary = runner::run_in_process(&simulation, seed, Some(chosen.variable(run)))?;
         if run == Run::Control && summary.violations.is_empty() {
-            guard(clean_seeds).insert(seed);
+            clean_seeds.lock().insert(seed);
         }
         Ok(summary.violations.into_iter().next())
     };

@@ -29,7 +29,7 @@ use portwarden_jobs::{
 use portwarden_proto::v1;
 use portwarden_run::{Acquirer, Grant, GrantSpec, JobSpec, Launch, Machine, Remains, RunError};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 

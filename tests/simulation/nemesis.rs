@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::cluster::{NodeSlot, NodeState};
 use crate::sim::{Ambush, Failure, Sim};
@@ -81,7 +81,7 @@ pub struct Planned {
 /// Plans random faults of three to twelve kinds. All of them end before `over` has passed.
 pub fn plan(rng: &mut StdRng, over: Duration) -> Vec<Planned> {
     let count = rng.random_range(3..=12);
-    let kinds: Vec<usize> = (0..KINDS.len()).choose_multiple(rng, count);
+    let kinds: Vec<usize> = (0..KINDS.len()).sample(rng, count);
     schedule(&kinds, rng, over)
 }
 
@@ -174,7 +174,7 @@ fn kill(sim: &mut Sim, rng: &mut StdRng, nodes: Vec<usize>) -> Option<(String, E
 
 /// Up to `count` random running nodes, in ascending order.
 fn random_nodes(sim: &Sim, rng: &mut StdRng, count: usize) -> Vec<usize> {
-    let mut nodes = sim.cluster.running().choose_multiple(rng, count);
+    let mut nodes = sim.cluster.running().sample(rng, count);
     nodes.sort_unstable();
     nodes
 }
@@ -233,7 +233,7 @@ fn ambush(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     let leader = sim.cluster.leader()?;
     sim.kill(leader, 0, false);
     let until = sim.now() + Duration::from_secs(3);
-    sim.ambush = Some(Ambush { until, left: rng.random_range(1..=4), rng: rng.clone() });
+    sim.ambush = Some(Ambush { until, left: rng.random_range(1..=4), rng: StdRng::from_rng(rng) });
     Some((ids(sim, &[leader]), start_again(vec![leader])))
 }
 
@@ -295,14 +295,14 @@ fn isolate_leader(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
 /// Half of the client hosts. They lose the connection to one side of a partition.
 fn half_of_clients(sim: &Sim, rng: &mut StdRng) -> Vec<HostId> {
     let count = sim.clients.len() / 2;
-    sim.clients.iter().copied().choose_multiple(rng, count)
+    sim.clients.iter().copied().sample(rng, count)
 }
 
 /// Splits the nodes into two random groups.
 fn halves(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     let hosts = sim.cluster.hosts();
     let count = rng.random_range(1..hosts.len());
-    let left = hosts.iter().copied().choose_multiple(rng, count);
+    let left = hosts.iter().copied().sample(rng, count);
     let right: Vec<_> = hosts.into_iter().filter(|host| !left.contains(host)).collect();
     let mut pairs = both_ways(&left, &right);
     pairs.extend(both_ways(&left, &half_of_clients(sim, rng)));
@@ -317,7 +317,7 @@ fn one_way(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     let mut others: Vec<_> =
         sim.cluster.hosts().into_iter().filter(|other| *other != host).collect();
     if rng.random() {
-        others = others.into_iter().choose_multiple(rng, 1);
+        others = others.into_iter().sample(rng, 1);
     }
     let outward = rng.random();
     let pair = |other: HostId| if outward { (host, other) } else { (other, host) };
@@ -365,7 +365,7 @@ fn bridge(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
 fn degrade(sim: &mut Sim, rng: &mut StdRng, quality: Quality) -> Option<(String, End)> {
     let hosts = sim.cluster.hosts();
     let count = rng.random_range(1..=2);
-    let bad = hosts.iter().copied().choose_multiple(rng, count);
+    let bad = hosts.iter().copied().sample(rng, count);
     let mut others = hosts;
     others.extend(&sim.clients);
     let mut pairs = both_ways(&bad, &others);

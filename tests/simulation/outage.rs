@@ -12,7 +12,7 @@ use portwarden_harness::workload::hot_claim;
 use portwarden_proto::v1;
 use portwarden_table::{LeaseId, State, WorkerPhase};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::plan::AVAILABLE_WITHIN;
 use crate::sim::{Failure, Sim};

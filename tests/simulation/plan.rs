@@ -6,7 +6,7 @@ use portwarden_server::Lifecycle;
 use portwarden_table::{Millis, Sizing};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::cluster::Settings;
 use crate::nemesis::{self, Planned};

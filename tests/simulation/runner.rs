@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_planted::CHOSEN;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::filter::Targets;
@@ -200,7 +201,7 @@ pub fn run_all(args: &Args) -> Result<u64, String> {
             scope.spawn(move || {
                 loop {
                     let at = next.fetch_add(1, Ordering::Relaxed);
-                    if at >= args.seeds || *stop.lock().unwrap_or_else(PoisonError::into_inner) {
+                    if at >= args.seeds || *stop.lock() {
                         return;
                     }
                     let seed = args.seed + at;
@@ -220,7 +221,7 @@ pub fn run_all(args: &Args) -> Result<u64, String> {
                 turn += 1;
             }
             if args.first && total.found > 0 {
-                *stop.lock().unwrap_or_else(PoisonError::into_inner) = true;
+                *stop.lock() = true;
             }
         }
     });

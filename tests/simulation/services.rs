@@ -24,7 +24,7 @@ use portwarden_proto::v1;
 use portwarden_table::{Allocation, Phase, State};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 

@@ -21,7 +21,7 @@ use portwarden_harness::workload::hot_claim;
 use portwarden_proto::v1;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::background::until_answered;
 use crate::links::SETTLED_AFTER;
@@ -144,7 +144,7 @@ impl Sim {
         let followers = self.cluster.running().filter(is_follower);
 
         let mut majority = if leader_goes { Vec::new() } else { vec![leader] };
-        majority.extend(followers.choose_multiple(rng, size - majority.len()));
+        majority.extend(followers.sample(rng, size - majority.len()));
         (majority.len() == size).then_some(majority)
     }
 

@@ -16,7 +16,7 @@ use portwarden_harness::history::{Record, Recorder};
 use portwarden_server::DISAGREES_EXIT;
 use portwarden_storage::FATAL_EXIT;
 use portwarden_table::State;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use crate::background::Pending;

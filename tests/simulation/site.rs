@@ -17,9 +17,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use portwarden_agent::{Agent, WorkerOptions};
 use portwarden_client::{Client, Clock, Holding, Keeper, LeaseStatus, Options};
 use portwarden_grpc::replay::{Request, Response};
@@ -31,7 +32,7 @@ use portwarden_probes::sockets::Socket;
 use portwarden_probes::{Host, LocalPorts, Process, SampleRequest, Seen};
 use portwarden_proto::v1;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::notebooks;
@@ -142,7 +143,7 @@ impl Kernel {
     }
 
     fn machine(&self) -> MutexGuard<'_, Machine> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The identity of the machine, as an agent reports it.

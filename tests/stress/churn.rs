@@ -16,7 +16,7 @@ use portwarden_runner::spawned::{Spawned, is_listened_on};
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::{run_server, wait_until_bound, worker_here};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::Value;
 
 /// The number of ports of the worker.

@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
 use portwarden_runner::cluster::{Cluster, connect_client};
@@ -23,7 +23,7 @@ use portwarden_runner::problems::{self, Kind};
 use portwarden_runner::random::number_from_env;
 use portwarden_runner::wait::wait_for;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// The default number of power losses.
 const ROUNDS: u64 = 8;
@@ -59,11 +59,11 @@ struct Records {
 
 impl Records {
     fn set(&self, name: &str, reply: LastReply) {
-        self.replies.lock().expect("no client panicked").insert(name.into(), reply);
+        self.replies.lock().insert(name.into(), reply);
     }
 
     fn snapshot(&self) -> BTreeMap<String, LastReply> {
-        self.replies.lock().expect("no client panicked").clone()
+        self.replies.lock().clone()
     }
 
     fn acknowledge(&self, name: &str, reply: LastReply) {

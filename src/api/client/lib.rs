@@ -107,16 +107,16 @@ mod watching;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_dialer::coalesce::unix_channel;
 pub use portwarden_dialer::error::{ConnectionError, TlsMismatch};
 pub use portwarden_dialer::tls::{ClientTls, TlsError};
 pub use portwarden_proto::v1::Policy;
 pub use portwarden_proto::{Reason, discover, error_keys, v1};
-use portwarden_util::guard;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::sync::Semaphore;
@@ -343,7 +343,7 @@ impl Client {
         let replaced = ReplacedClusters::load(options.members_dir.as_deref());
         let affinity = Arc::new(Affinity::new(replaced, saved.as_ref()));
 
-        let rng = options.seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64);
+        let rng = options.seed.map_or_else(rand::make_rng, StdRng::seed_from_u64);
         let refresh_members_every = options.refresh_members_every;
         let endpoints = Endpoints::new(
             endpoints,
@@ -368,7 +368,7 @@ impl Client {
     }
 
     fn endpoint_list(&self) -> Arc<Endpoints> {
-        guard(&self.shared.endpoints).clone()
+        self.shared.endpoints.lock().clone()
     }
 
     /// From now on, this client and its clones use the endpoints and the credentials of `other`.
@@ -381,7 +381,7 @@ impl Client {
         {
             new.affinity.set_own(own);
         }
-        *guard(&self.shared.endpoints) = new;
+        *self.shared.endpoints.lock() = new;
     }
 
     /// Parses `host:port`, `http(s)://host:port` or `unix:PATH` and sets the timeouts of the

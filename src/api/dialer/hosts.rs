@@ -10,7 +10,7 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use portwarden_util::{spawn_blocking, write_file};
+use portwarden_util::{Publish, spawn_blocking, write_file};
 
 /// The directory has a file for each host name, with one address on each line.
 static CACHE_DIR: OnceLock<PathBuf> = OnceLock::new();
@@ -50,8 +50,10 @@ fn with_cache(
     match found {
         Ok(found) => {
             let text: String = found.iter().map(|address| format!("{}\n", address.ip())).collect();
-            let save =
-                || fs::create_dir_all(dir).and_then(|()| write_file(&file, &text, 0o644, true));
+            let save = || {
+                fs::create_dir_all(dir)
+                    .and_then(|()| write_file(&file, &text, 0o644, Publish::Replace))
+            };
             if text != saved
                 && let Err(error) = save()
             {

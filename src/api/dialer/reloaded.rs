@@ -6,11 +6,11 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, fs};
 
-use portwarden_util::guard;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -77,7 +77,7 @@ impl<T: Clone> Reloaded<T> {
     /// Returns why the current files cannot be used, or `None` if they are in use. This always
     /// looks for changes, so that a check directly after a change sees the new files.
     pub fn failure(&self) -> Option<String> {
-        let mut built = guard(&self.built);
+        let mut built = self.built.lock();
         if built.checked_at.elapsed() >= CHECK_INTERVAL || versions(&self.files) != built.versions {
             self.refresh(&mut built);
         }
@@ -88,7 +88,7 @@ impl<T: Clone> Reloaded<T> {
     ///
     /// This runs on the calling thread. The files are small, and are only read after a change.
     pub fn current(&self) -> T {
-        let mut built = guard(&self.built);
+        let mut built = self.built.lock();
         if built.checked_at.elapsed() >= CHECK_INTERVAL {
             self.refresh(&mut built);
         }

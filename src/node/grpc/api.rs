@@ -3,8 +3,9 @@
 //! The state of single methods is in [`Services`](super::services::Services).
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use portwarden_identity::CertificateId;
 use portwarden_listener::connections::Caller;
 use portwarden_server::{Deadline, Node};

@@ -31,7 +31,6 @@ use portwarden_listener::connections::Caller;
 use portwarden_server::request_trace::{self, Stage};
 use portwarden_server::{Deadline, why_refused};
 use portwarden_table::TokenHash;
-use portwarden_util::guard;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
@@ -161,7 +160,7 @@ impl Api {
     /// Returns once this node has all tokens that the leader had at the time `since`.
     async fn confirm_tokens(&self, since: Instant, deadline: Deadline) -> Result<(), Status> {
         let check = &self.inner.token_check;
-        let is_confirmed = || guard(&check.confirmed_at).is_some_and(|at| at >= since);
+        let is_confirmed = || check.confirmed_at.lock().is_some_and(|at| at >= since);
         if is_confirmed() {
             return Ok(());
         }
@@ -177,7 +176,7 @@ impl Api {
         // The box keeps the large future of the dispatcher out of the future of every call, because
         // few calls need it.
         Box::pin(self.reach_newest_revision(true, deadline)).await?;
-        *guard(&check.confirmed_at) = Some(began);
+        *check.confirmed_at.lock() = Some(began);
         Ok(())
     }
 

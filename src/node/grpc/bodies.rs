@@ -351,7 +351,7 @@ mod tests {
 
     /// A body that sends these parts, and then nothing without an end.
     fn endless(parts: Vec<Bytes>) -> Body {
-        let parts = stream::iter(parts).map(Ok::<_, std::convert::Infallible>);
+        let parts = stream::iter(parts).map(Ok::<_, !>);
         Body::new(axum::body::Body::from_stream(parts.chain(stream::pending())))
     }
 

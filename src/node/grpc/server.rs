@@ -1,7 +1,6 @@
 //! The server for clients: the methods of portwarden with gRPC and JSON, health checks and
 //! reflection.
 
-use std::convert::Infallible;
 use std::future::ready;
 use std::io;
 use std::sync::Arc;
@@ -36,7 +35,8 @@ use super::services::{SERVICES, Services};
 const HEAD_MAX_BYTES: usize = 32 << 10;
 /// Maximum number of streams on a connection that the node resets because of an invalid or a late
 /// frame. One more closes the connection. Each reset takes about 300 bytes that no budget counts.
-/// Frames are late if their call was refused early.
+/// Frames are late if their call was refused early, and h2 has forgotten its stream. h2 remembers
+/// a reset stream for 5 s, and at most twice as many as the connection may have open.
 const RESETS_MAX: usize = 65_536;
 /// The same limit for an ordinary Unix account, and for a client without a certificate.
 const LIMITED_RESETS_MAX: usize = 64;
@@ -113,7 +113,7 @@ where
             Some(budget) => router.respond_within(budget, client, request).boxed(),
             None => router.respond(client, request),
         };
-        response.map(Ok::<_, Infallible>)
+        response.map(Ok::<_, !>)
     });
 
     let connection = shutdown.watch(server.serve_connection(TokioIo::new(io), service)).boxed();

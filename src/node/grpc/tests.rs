@@ -2,10 +2,10 @@
 //! dispatcher.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::{FutureExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
 use portwarden_identity::{Principal, Role, Scope};
 use portwarden_proto::methods::{Method, MethodInfo};
 use portwarden_proto::v1::batch_command::Command as BatchCommand;
@@ -451,12 +451,12 @@ impl Scripted {
     }
 
     async fn run(&self) -> Result<Bytes, Failure> {
-        *self.attempts.lock().unwrap() += 1;
-        self.errors.lock().unwrap().pop_front().map_or(Ok(Bytes::new()), |e| Err(Failure::Call(e)))
+        *self.attempts.lock() += 1;
+        self.errors.lock().pop_front().map_or(Ok(Bytes::new()), |e| Err(Failure::Call(e)))
     }
 
     fn attempts(&self) -> usize {
-        *self.attempts.lock().unwrap()
+        *self.attempts.lock()
     }
 }
 

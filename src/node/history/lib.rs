@@ -83,7 +83,7 @@ pub struct Record {
     pub worker: Tag,
     pub owner: Tag,
     /// Its name, which every record must have, and its ports and GPUs.
-    pub terms: SmallVec<[IndexTerm; 4]>,
+    pub terms: SmallVec<IndexTerm, 4>,
     pub data: Bytes,
 }
 

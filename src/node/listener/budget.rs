@@ -19,9 +19,9 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::iter::once;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
-use portwarden_util::guard;
+use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::warn;
@@ -171,7 +171,7 @@ impl ConnectionBudget {
     /// with several access tokens counts for the owner of the first one. `machine` is the name in
     /// the certificate of the connection.
     pub fn set_caller(&self, caller: &Caller, machine: &str) {
-        let mut callers = guard(&self.node.callers);
+        let mut callers = self.node.callers.lock();
         self.caller.get_or_init(|| match caller.principal() {
             Some(user) if caller.is_account() => {
                 let name = format!("{} of {machine}", user.name);
@@ -181,7 +181,7 @@ impl ConnectionBudget {
             Some(principal) => callers.find(&principal.name, self.caps),
             None => CallerBudget::new(self.caps),
         });
-        guard(&self.node.unauthenticated).remove(self.id);
+        self.node.unauthenticated.lock().remove(self.id);
     }
 
     pub fn caps(&self) -> &'static Caps {
@@ -190,12 +190,12 @@ impl ConnectionBudget {
 
     /// Counts the connection among the unauthenticated ones, until its caller is set.
     pub fn set_unauthenticated(&self) {
-        guard(&self.node.unauthenticated).add_connection(self.id, self.closing.clone());
+        self.node.unauthenticated.lock().add_connection(self.id, self.closing.clone());
     }
 
     /// Counts a request if the connection is still unauthenticated.
     pub fn count_unauthenticated_request(&self) {
-        guard(&self.node.unauthenticated).add_request(self.id);
+        self.node.unauthenticated.lock().add_request(self.id);
     }
 
     /// The turns of the account, or else those that all unauthenticated clients share. Other
@@ -324,7 +324,7 @@ impl ConnectionBudget {
         data: Bytes,
         permits: impl Send + 'static,
     ) -> Bytes {
-        guard(&self.node.unsent).add(self, bytes);
+        self.node.unsent.lock().add(self, bytes);
         let permits = (permits, self.busy());
         Bytes::from_owner(Counted { data, bytes, budget: self.clone(), _permits: permits })
     }
@@ -332,7 +332,7 @@ impl ConnectionBudget {
 
 impl Drop for ConnectionBudget {
     fn drop(&mut self) {
-        guard(&self.node.unauthenticated).remove(self.id);
+        self.node.unauthenticated.lock().remove(self.id);
         if let Some(caller) = self.caller.get() {
             caller.connections.fetch_sub(1, Relaxed);
         }
@@ -413,7 +413,7 @@ impl<T> AsRef<[u8]> for Counted<T> {
 
 impl<T> Drop for Counted<T> {
     fn drop(&mut self) {
-        guard(&self.budget.node.unsent).remove(self.budget.id, self.bytes);
+        self.budget.node.unsent.lock().remove(self.budget.id, self.bytes);
     }
 }
 
@@ -554,7 +554,7 @@ mod tests {
         for i in 0..10 * NAMES_MIN {
             connections.open(&format!("caller-{i}"));
         }
-        assert!(guard(&connections.node.callers).by_name.len() <= 2 * NAMES_MIN);
+        assert!(connections.node.callers.lock().by_name.len() <= 2 * NAMES_MIN);
     }
 
     #[test]
@@ -641,7 +641,7 @@ mod tests {
         held.push(count(&opened[2].1, 4));
         assert_eq!(opened.each_ref().map(|(permit, _)| is_closed(permit)), [true, false, false]);
         drop(held);
-        let unsent = guard(&connections.node.unsent);
+        let unsent = connections.node.unsent.lock();
         assert_eq!((unsent.bytes, unsent.connections.len()), (0, 0));
     }
 

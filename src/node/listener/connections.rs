@@ -34,7 +34,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -42,10 +42,10 @@ use futures::StreamExt as _;
 use futures::channel::mpsc::{UnboundedSender, unbounded};
 use futures::stream::{self, Stream};
 use metrics::{counter, gauge};
+use parking_lot::Mutex;
 use portwarden_dialer::coalesce::Coalesced;
 use portwarden_dialer::tls::TUNNEL_PROTOCOL;
 use portwarden_identity::{CertificateId, Principal, Role};
-use portwarden_util::guard;
 use rustix::net::sockopt::set_tcp_user_timeout;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -343,7 +343,7 @@ impl Limits {
         let permits: Option<Vec<_>> =
             pools.chain([self.pool.clone()]).map(|pool| pool.enter(source)).collect();
         if permits.iter().flatten().any(ConnectionPermit::has_evicted) || permits.is_none() {
-            guard(&self.closed).record();
+            self.closed.lock().record();
         }
         let mut permits = permits?;
         let permit = permits.pop()?;
@@ -361,7 +361,7 @@ impl Limits {
             Kind::Peer => (caller.principal()?.name.clone(), CONNECTIONS_PER_NODE_MAX),
             Kind::Http => (source_of(from?.ip()).to_string().into(), self.pool.max().div_ceil(8)),
         };
-        let mut origins = guard(&self.origins);
+        let mut origins = self.origins.lock();
         if let Some(pool) = origins.get(&origin).and_then(Weak::upgrade) {
             return Some(pool);
         }

@@ -21,13 +21,13 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use parking_lot::Mutex;
 use portwarden_identity::Principal;
-use portwarden_util::guard;
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -84,7 +84,7 @@ impl Running<'_> {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        guard(&self.handshakes.running).remove(&self.key);
+        self.handshakes.running.lock().remove(&self.key);
     }
 }
 
@@ -112,7 +112,7 @@ impl Handshakes {
     /// Counts a new handshake for its source address. Returns `None` if no permit is free, and the
     /// source is beyond its share and has a handshake that is stalling.
     fn admit(&self, source: IpAddr) -> Option<Running<'_>> {
-        let (now, mut running) = (Instant::now(), guard(&self.running));
+        let (now, mut running) = (Instant::now(), self.running.lock());
         let mut earlier = running.iter().filter(|(from, ..)| *from == source).peekable();
         let is_stalling = earlier.peek().is_some_and(|(_, at, _)| now - *at > EVICTION_DELAY);
         let is_beyond_share = earlier.count() >= self.source_share;

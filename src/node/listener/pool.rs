@@ -23,12 +23,12 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
-use portwarden_util::guard;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The permits for one kind of connection.
@@ -98,7 +98,7 @@ impl ConnectionPool {
     /// Takes a permit for a new connection. If none is free, this evicts another connection, or
     /// returns `None`. A connection with a `source` can be evicted whenever it is idle.
     pub fn enter(self: &Arc<ConnectionPool>, source: Option<IpAddr>) -> Option<ConnectionPermit> {
-        let mut permits = guard(&self.permits);
+        let mut permits = self.permits.lock();
         let has_evicted = permits.open >= self.max;
         if has_evicted {
             // Evicted connections take a moment to close. This bounds how far the number of open
@@ -153,7 +153,7 @@ impl ConnectionPermit {
 
     /// From now on, no other connection can evict this one, unless it has a source and is idle.
     pub fn keep(&self) {
-        let mut permits = guard(&self.pool.permits);
+        let mut permits = self.pool.permits.lock();
         if let Some(closing) = permits.evictable.remove(&self.id)
             && let Some(source) = self.source
         {
@@ -165,7 +165,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut permits = guard(&self.pool.permits);
+        let mut permits = self.pool.permits.lock();
         permits.open -= 1;
         permits.evictable.remove(&self.id);
         if let Some(source) = self.source
@@ -192,12 +192,12 @@ struct Uses {
 
 impl Activity {
     pub fn busy(self: &Arc<Self>) -> Busy {
-        guard(&self.0).in_progress += 1;
+        self.0.lock().in_progress += 1;
         Busy(self.clone())
     }
 
     fn idle_since(&self) -> Option<Instant> {
-        let uses = guard(&self.0);
+        let uses = self.0.lock();
         if uses.in_progress == 0 { uses.last_ended_at } else { None }
     }
 }
@@ -208,7 +208,7 @@ pub struct Busy(Arc<Activity>);
 impl Drop for Busy {
     fn drop(&mut self) {
         let Busy(activity) = self;
-        let mut uses = guard(&activity.0);
+        let mut uses = activity.0.lock();
         uses.in_progress -= 1;
         uses.last_ended_at = Some(Instant::now());
     }
@@ -300,7 +300,7 @@ mod tests {
         assert_eq!(permits.each_ref().map(is_closed), [false, false, false, true]);
         assert!(!is_closed(&unproven));
         drop(permits);
-        assert!(guard(&pool.permits).by_source.is_empty());
+        assert!(pool.permits.lock().by_source.is_empty());
     }
 
     #[test]

@@ -36,11 +36,11 @@
 //!
 //! Each pause only drops messages, as a network can, so safety does not depend on it.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_planted::{self as planted, Bug};
-use portwarden_util::guard;
 use tokio::time::Instant;
 
 use crate::config::LEADER_LEASE;
@@ -83,36 +83,36 @@ impl ElectionPause {
     /// at a time.
     pub(crate) async fn store_vote(&self, write: impl Future<Output = ()>) {
         let began = Instant::now();
-        guard(&self.0).vote = LastVote::Storing;
+        self.0.lock().vote = LastVote::Storing;
         write.await;
 
         let pause = (began.elapsed() * PAUSE_SYNCS).min(PAUSE_TIMEOUT);
-        guard(&self.0).vote = LastVote::PausesUntil(Instant::now() + pause);
+        self.0.lock().vote = LastVote::PausesUntil(Instant::now() + pause);
     }
 
     /// Pauses for a short time, or until `successor` leads.
     pub fn wait_for_successor(&self, successor: NodeId) {
-        guard(&self.0).successor = Some((successor, Instant::now() + SUCCESSOR_TIMEOUT));
+        self.0.lock().successor = Some((successor, Instant::now() + SUCCESSOR_TIMEOUT));
     }
 
     /// Ends the wait for this node, which has sent a heartbeat.
     pub(crate) fn note_leader(&self, leader: NodeId) {
-        guard(&self.0).successor.take_if(|(successor, _)| *successor == leader);
+        self.0.lock().successor.take_if(|(successor, _)| *successor == leader);
     }
 
     /// Pauses for good, because this node is stopping.
     pub fn withdraw(&self) {
-        guard(&self.0).stopping_since.get_or_insert_with(Instant::now);
+        self.0.lock().stopping_since.get_or_insert_with(Instant::now);
     }
 
     /// Pauses the replication of this term, or resumes it with `None`. Returns the previous value.
     pub fn set_term_without_majority(&self, term: Option<u64>) -> Option<u64> {
-        std::mem::replace(&mut guard(&self.0).term_without_majority, term)
+        std::mem::replace(&mut self.0.lock().term_without_majority, term)
     }
 
     /// Fails while this node must send no heartbeats, entries or snapshots of this term.
     pub(crate) fn check_replication(&self, term: Option<u64>) -> Result<(), &'static str> {
-        let state = guard(&self.0);
+        let state = self.0.lock();
         if state.stopping_since.is_some_and(|since| since.elapsed() >= LEADER_LEASE) {
             return Err("this node is stopping");
         }
@@ -124,7 +124,7 @@ impl ElectionPause {
 
     /// Fails while this node must neither request nor grant a pre-vote.
     pub(crate) fn check_pre_vote(&self) -> Result<(), &'static str> {
-        let state = guard(&self.0);
+        let state = self.0.lock();
         let awaits_successor = state.successor.is_some_and(|(_, end)| Instant::now() < end);
         let is_stopping = state.stopping_since.is_some();
         if (is_stopping || awaits_successor) && !planted::is(Bug::TransferInterrupted) {

@@ -14,13 +14,13 @@
 //!   for a response.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, Stream, StreamExt as _};
 use openraft::raft::AppendEntriesRequest;
-use portwarden_util::guard;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::config::ENTRIES_IN_FLIGHT_MAX;
@@ -111,17 +111,17 @@ impl InFlight {
 impl Flow {
     /// Whether a request is waiting for its response.
     pub fn is_due(&self) -> bool {
-        !guard(&self.0).sent.is_empty()
+        !self.0.lock().sent.is_empty()
     }
 
     pub fn has_entries_in_flight(&self) -> bool {
-        guard(&self.0).sent.iter().any(|sent| sent.has_entries)
+        self.0.lock().sent.iter().any(|sent| sent.has_entries)
     }
 
     /// Records that the next response has arrived, and returns its request. `None`: no request was
     /// waiting for one.
     pub fn on_response(&self) -> Option<Sent> {
-        let mut in_flight = guard(&self.0);
+        let mut in_flight = self.0.lock();
         let sent = in_flight.sent.pop_front()?;
         in_flight.bytes -= sent.bytes;
         let waits = std::mem::take(&mut in_flight.waits);
@@ -137,7 +137,7 @@ impl Flow {
 impl Drop for Flow {
     fn drop(&mut self) {
         let (requests, sender) = {
-            let mut in_flight = guard(&self.0);
+            let mut in_flight = self.0.lock();
             (in_flight.requests.take(), in_flight.sender.take())
         };
         drop(requests);
@@ -161,7 +161,7 @@ pub(super) fn paced(
     let mut held_for = Box::pin(sleep(COMMIT_DELAY));
     let sent = stream::poll_fn(move |cx| {
         let next = loop {
-            let polled = guard(&in_flight).poll_next_request(cx);
+            let polled = in_flight.lock().poll_next_request(cx);
             match polled {
                 Poll::Ready(Some(request)) if request.entries.is_empty() => {
                     if held.replace(request).is_none() {
@@ -182,7 +182,7 @@ pub(super) fn paced(
 
         match next.or_else(|| held.take_if(|_| held_for.as_mut().poll(cx).is_ready())) {
             Some(request) => {
-                guard(&in_flight).send(&request);
+                in_flight.lock().send(&request);
                 Poll::Ready(Some(request))
             }
             None => Poll::Pending,

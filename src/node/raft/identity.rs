@@ -33,14 +33,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::type_config::alias::WatchReceiverOf;
+use parking_lot::Mutex;
 use portwarden_identity::{CertificateId, KeyFingerprint};
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::peer::{self as proto, Header};
-use portwarden_util::guard;
 
 use super::convert::{self, Malformed};
 use super::shutdown_requests::ShutdownRequest;
@@ -319,7 +319,7 @@ impl Identities {
     /// The incarnation of a node, if this node knows it.
     pub fn incarnation(&self, id: NodeId) -> Option<String> {
         let bound = self.roster.get().and_then(|roster| roster.incarnation(id));
-        bound.or_else(|| guard(&self.learned).get(&id).cloned())
+        bound.or_else(|| self.learned.lock().get(&id).cloned())
     }
 
     pub fn header(&self, to: NodeId) -> Header {
@@ -341,7 +341,7 @@ impl Identities {
         if incarnation.is_empty() || node == self.local.node_id {
             return;
         }
-        let mut learned = guard(&self.learned);
+        let mut learned = self.learned.lock();
         if learned.contains_key(&node) || learned.len() >= LEARNED_MAX {
             return;
         }
@@ -353,27 +353,27 @@ impl Identities {
     /// Whether this is the verified process of the member, and calls with its usual certificate.
     pub fn is_verified(&self, node: NodeId, session: &str, certificate: &str) -> bool {
         let recorded = self.address(node);
-        guard(&self.sessions.verified).get(&node).is_some_and(|held| {
+        self.sessions.verified.lock().get(&node).is_some_and(|held| {
             held.session == session && held.certificate == certificate && held.recorded == recorded
         })
     }
 
     /// Whether the member's verified process is another one. False if none was verified yet.
     pub fn has_other_session(&self, node: NodeId, session: &str) -> bool {
-        guard(&self.sessions.verified).get(&node).is_some_and(|held| held.session != session)
+        self.sessions.verified.lock().get(&node).is_some_and(|held| held.session != session)
     }
 
     pub fn set_verified(&self, node: NodeId, session: &str, certificate: &str) {
         let (session, certificate) = (session.into(), certificate.into());
         let verified = Verified { session, certificate, recorded: self.address(node) };
-        guard(&self.sessions.verified).insert(node, verified);
+        self.sessions.verified.lock().insert(node, verified);
     }
 
     /// Waits until this task can probe the member. If `others_probed` is set in the result, another
     /// task has finished a probe in the meantime. The turn ends when the result is dropped.
     pub async fn wait_for_turn(&self, node: NodeId, certificate: &str) -> ProbeTurn {
         let turns = (node, certificate.to_string());
-        let turns = guard(&self.sessions.turns).entry(turns).or_default().clone();
+        let turns = self.sessions.turns.lock().entry(turns).or_default().clone();
         let before = turns.finished.load(Ordering::Acquire);
         let turn = turns.turn.clone().lock_owned().await;
         let others_probed = turns.finished.load(Ordering::Acquire) != before;
@@ -504,11 +504,11 @@ impl Identities {
 
     /// Whether another voter has confirmed that the node is a voter with this certificate.
     pub fn is_confirmed_voter(&self, id: NodeId, certificate: &CertificateId) -> bool {
-        guard(&self.confirmed).get(&id).is_some_and(|held| held == certificate)
+        self.confirmed.lock().get(&id).is_some_and(|held| held == certificate)
     }
 
     pub fn set_confirmed_voter(&self, id: NodeId, certificate: &CertificateId) {
-        guard(&self.confirmed).insert(id, certificate.clone());
+        self.confirmed.lock().insert(id, certificate.clone());
     }
 
     /// The peer address at which a node must run that calls with this id. `None` if this node does
@@ -822,7 +822,7 @@ mod tests {
     fn invented_senders_use_little_memory() {
         let one = node(1, "one", "c");
         (2..10_000).for_each(|id| one.learn(id, "invented"));
-        assert_eq!(guard(&one.learned).len(), LEARNED_MAX);
+        assert_eq!(one.learned.lock().len(), LEARNED_MAX);
     }
 
     #[test]

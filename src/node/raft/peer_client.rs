@@ -30,21 +30,21 @@ mod transfers;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::errors::RPCError;
 use openraft::raft::AppendResult;
 use openraft::type_config::alias::WatchReceiverOf;
+use parking_lot::Mutex;
 use portwarden_dialer::coalesce::channel;
 use portwarden_dialer::error::causes;
 use portwarden_identity::Role;
 use portwarden_listener::tls::{NodeTls, id_of};
 use portwarden_proto::peer::peer_client::PeerClient as Rpc;
 use portwarden_storage::Progress;
-use portwarden_util::guard;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 use tonic::transport::{Channel, Endpoint};
@@ -199,13 +199,13 @@ impl PeerNetwork {
     }
 
     pub(super) fn note_foreign_call(&self, cluster: &str) {
-        *guard(&self.foreign_call) = Some((cluster.into(), Instant::now()));
+        *self.foreign_call.lock() = Some((cluster.into(), Instant::now()));
     }
 
     /// The id of another running cluster that has a member with the id and the address of this
     /// node.
     pub fn foreign_caller(&self) -> Option<String> {
-        let (cluster, at) = guard(&self.foreign_call).clone()?;
+        let (cluster, at) = self.foreign_call.lock().clone()?;
         (at.elapsed() < FOREIGN_CALL_TTL).then_some(cluster)
     }
 
@@ -229,7 +229,7 @@ impl PeerNetwork {
     /// only after [`FAILURE_REPORT_DELAY`].
     fn append_failed(&self, member: NodeId, why: &Rejected) {
         let why = why.to_string();
-        let mut failing = guard(&self.failing);
+        let mut failing = self.failing.lock();
         let new = || Failing { since: Instant::now(), why: String::new(), logged: BTreeSet::new() };
         let held = failing.entry(member).or_insert_with(new);
         held.why.clone_from(&why);
@@ -240,7 +240,7 @@ impl PeerNetwork {
     }
 
     fn append_accepted(&self, member: NodeId) {
-        let held = guard(&self.failing).remove(&member);
+        let held = self.failing.lock().remove(&member);
         if held.is_some_and(|held| !held.logged.is_empty()) {
             tracing::info!(member, "a member accepts log entries again");
         }
@@ -250,7 +250,7 @@ impl PeerNetwork {
     /// has the time since the first failed attempt, and the latest reason. Empty if this node is
     /// not the leader.
     pub fn failing(&self) -> Vec<(NodeId, Duration, String)> {
-        let failing = guard(&self.failing);
+        let failing = self.failing.lock();
         let lasting =
             failing.iter().filter(|(_, held)| held.since.elapsed() >= FAILURE_REPORT_DELAY);
         lasting.map(|(member, held)| (*member, held.since.elapsed(), held.why.clone())).collect()
@@ -312,7 +312,7 @@ impl PeerNetwork {
     /// to a member when the address changes. Returns the earlier value, with which the leader can
     /// undo the call.
     pub fn relocate(&self, member: NodeId, to: Option<Relocation>) -> Option<Relocation> {
-        let mut relocated = guard(&self.relocated);
+        let mut relocated = self.relocated.lock();
         match to {
             Some(to) => relocated.insert(member, to),
             None => relocated.remove(&member),
@@ -321,15 +321,15 @@ impl PeerNetwork {
 
     /// The last acknowledgement that a member has sent to this node, in any of this node's terms.
     pub fn acknowledged(&self, member: NodeId) -> Option<Progress> {
-        guard(&self.acknowledged).get(&member).copied()
+        self.acknowledged.lock().get(&member).copied()
     }
 
     fn note_acknowledged(&self, member: NodeId, term: u64, entry: &LogId) {
         let at = Progress { term, leader: self.identities.local.node_id, entry: position(entry) };
-        let mut acknowledged = guard(&self.acknowledged);
+        let mut acknowledged = self.acknowledged.lock();
         if acknowledged.get(&member).is_none_or(|highest| at > *highest) {
             acknowledged.insert(member, at);
-            guard(&self.losing_entries).remove(&member);
+            self.losing_entries.lock().remove(&member);
         }
     }
 
@@ -337,26 +337,26 @@ impl PeerNetwork {
     /// further entry since. A link that drops large packets stays in this state, while a slow disk
     /// breaks no connection. A snapshot for the member, or another leader, also ends the state.
     pub fn losing_entries(&self) -> BTreeSet<NodeId> {
-        guard(&self.losing_entries).clone()
+        self.losing_entries.lock().clone()
     }
 
     /// The node that last sent entries or a heartbeat to this node, as only a leader does, and
     /// when.
     pub fn last_led(&self) -> Option<(NodeId, Instant)> {
-        guard(&self.led).iter().map(|(leader, at)| (*leader, *at)).max_by_key(|(_, at)| *at)
+        self.led.lock().iter().map(|(leader, at)| (*leader, *at)).max_by_key(|(_, at)| *at)
     }
 
     /// The time at which `leader` last sent entries or a heartbeat to this node, if it ever has.
     pub fn last_led_by(&self, leader: NodeId) -> Option<Instant> {
-        guard(&self.led).get(&leader).copied()
+        self.led.lock().get(&leader).copied()
     }
 
     pub(super) fn note_led(&self, by: NodeId) {
-        guard(&self.led).insert(by, Instant::now());
+        self.led.lock().insert(by, Instant::now());
         self.election_pause.note_leader(by);
         // Another node is the leader now, so this node no longer replicates its log.
-        guard(&self.failing).clear();
-        guard(&self.losing_entries).clear();
+        self.failing.lock().clear();
+        self.losing_entries.lock().clear();
     }
 
     /// From now on, a member that lacks an entry before `index` gets a snapshot in place of the log
@@ -411,7 +411,7 @@ impl PeerNetwork {
     /// [`ShutdownRequests`].
     pub(super) fn note_shutdown_request(&self, request: ShutdownRequest, by: NodeId, why: &str) {
         let voters = self.identities.other_voters();
-        let reaction = guard(&self.shutdown_requests).add(request, by, voters.as_ref());
+        let reaction = self.shutdown_requests.lock().add(request, by, voters.as_ref());
         match reaction {
             Reaction::End => self.end_because_of(request, why),
             Reaction::Ask => {
@@ -446,7 +446,7 @@ impl PeerNetwork {
     async fn ask_about_shutdown_requests(&self) {
         let mut contradicted_at = Instant::now();
         loop {
-            let request = guard(&self.shutdown_requests).current();
+            let request = self.shutdown_requests.lock().current();
             let Some(request) = request else { return };
 
             let others = self.identities.other_members();
@@ -479,7 +479,7 @@ impl PeerNetwork {
         }
         if kind == Some(RefusalKind::SenderCertificate.on_wire()) {
             // The certificate may have been replaced since these connections were made.
-            guard(&self.channels).retain(|(_, address), _| address != peer_addr);
+            self.channels.lock().retain(|(_, address), _| address != peer_addr);
         }
         why
     }
@@ -488,7 +488,7 @@ impl PeerNetwork {
     /// connections open.
     pub fn close(&self) {
         self.closed.send_replace(true);
-        guard(&self.channels).clear();
+        self.channels.lock().clear();
     }
 
     /// Returns when this node stops.
@@ -500,7 +500,7 @@ impl PeerNetwork {
         if *self.closed.borrow() {
             return Err("this node is stopping".into());
         }
-        let mut channels = guard(&self.channels);
+        let mut channels = self.channels.lock();
         let channel = match channels.entry((lane, peer_addr.into())) {
             Entry::Occupied(held) => held.get().clone(),
             Entry::Vacant(place) => place.insert(connect(peer_addr, &self.dial_for(lane))?).clone(),

@@ -99,6 +99,7 @@ impl Table {
 /// applied entry.
 #[derive(Debug, Clone)]
 pub struct TableView {
+    /// This is the standard library's lock, because a panic must poison it: see [`poisoned`].
     current: Arc<RwLock<Current>>,
     changed: watch::Receiver<()>,
 }

@@ -24,9 +24,9 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use portwarden_util::guard;
+use parking_lot::Mutex;
 
 use super::files::{DirLock, IDENTITY, LOCK, STAGING, open_or_create, replace_file, sync_dir};
 use super::progress::{Progress, SUSPICION};
@@ -273,7 +273,7 @@ impl DataDir {
     }
 
     pub fn cluster_id(&self) -> Option<String> {
-        guard(&self.identity).cluster_id.clone()
+        self.identity.lock().cluster_id.clone()
     }
 
     /// Stores the id of the cluster, and returns once it is durable. Setting the same id again
@@ -285,7 +285,7 @@ impl DataDir {
     /// - [`StoreError::Misuse`] if `id` is empty or contains white space.
     /// - [`StoreError::Io`] if the identity file cannot be written.
     pub fn set_cluster_id(&self, id: &str) -> Result<(), StoreError> {
-        let mut identity = guard(&self.identity);
+        let mut identity = self.identity.lock();
         match &identity.cluster_id {
             Some(held) if held == id => Ok(()),
             Some(held) => Err(StoreError::WrongCluster {
@@ -308,7 +308,7 @@ impl DataDir {
 
     /// The proposal for a new cluster that this node has accepted, if any.
     pub fn proposal(&self) -> Option<Proposal> {
-        guard(&self.proposal).clone()
+        self.proposal.lock().clone()
     }
 
     /// Stores a proposal, and returns once it is durable. A node accepts at most one proposal.
@@ -318,7 +318,7 @@ impl DataDir {
     /// [`StoreError::WrongCluster`] if the node has accepted another proposal, and
     /// [`StoreError::Io`] if the file cannot be written.
     pub fn accept_proposal(&self, proposal: &Proposal) -> Result<(), StoreError> {
-        let mut held = guard(&self.proposal);
+        let mut held = self.proposal.lock();
         match &*held {
             Some(held) if held == proposal => Ok(()),
             Some(held) => Err(StoreError::WrongCluster {
@@ -420,7 +420,7 @@ impl DataDir {
     /// The errors of [`LogStore::open`], and [`StoreError::Gap`] if the snapshots are open and
     /// entries are missing between the newest good one and the log.
     pub fn log(&self) -> Result<LogStore, StoreError> {
-        let mut opened = guard(&self.opened);
+        let mut opened = self.opened.lock();
         if let Some(log) = &opened.log {
             return Ok(log.clone());
         }
@@ -451,7 +451,7 @@ impl DataDir {
     /// The errors of [`SnapshotStore::open`], and [`StoreError::Gap`] if the log is open and
     /// entries are missing between the newest good snapshot and the log.
     pub fn snapshots(&self) -> Result<SnapshotStore, StoreError> {
-        let mut opened = guard(&self.opened);
+        let mut opened = self.opened.lock();
         if let Some(snapshots) = &opened.snapshots {
             return Ok(snapshots.clone());
         }

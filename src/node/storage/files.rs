@@ -2,9 +2,10 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 
+use portwarden_util::{Publish, write_file};
 use tokio::sync::watch;
 
 use super::StoreError;
@@ -60,15 +61,9 @@ pub(super) fn sync_dir(dir: &Path) -> Result<(), StoreError> {
 
 /// Writes a file in the directory, atomically and durably.
 pub(super) fn replace_file(dir: &Path, name: &str, text: &str) -> Result<(), StoreError> {
-    let temp = dir.join(format!("{name}.tmp"));
     let file = dir.join(name);
-    let fill = || {
-        let mut out = File::create(&temp)?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()
-    };
-    fill().map_err(StoreError::io(&temp, "cannot be written"))?;
-    fs::rename(&temp, &file).map_err(StoreError::io(&file, "cannot be replaced"))?;
+    write_file(&file, text, 0o666, Publish::Replace)
+        .map_err(StoreError::io(&file, "cannot be written"))?;
     sync_dir(dir)
 }
 

@@ -32,14 +32,14 @@ use std::fs::{self, File};
 use std::io;
 use std::ops::{Bound, Range};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use metrics::histogram;
+use parking_lot::{Mutex, MutexGuard};
 use portwarden_planted::{self as planted, Bug};
-use portwarden_util::guard;
 use tokio::sync::Notify;
 
 use super::StoreError;
@@ -138,11 +138,11 @@ struct LogState {
 
 impl LogState {
     fn index(&self) -> MutexGuard<'_, Index> {
-        guard(&self.index)
+        self.index.lock()
     }
 
     fn committed(&self) -> MutexGuard<'_, Option<Position>> {
-        guard(&self.committed)
+        self.committed.lock()
     }
 }
 

@@ -10,9 +10,8 @@
 //!   are missing, and the start fails with [`StoreError::Gap`].
 
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard};
 
-use portwarden_util::guard;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::StoreError;
 use super::codec::Position;
@@ -99,7 +98,7 @@ impl Coverage {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        guard(&self.state)
+        self.state.lock()
     }
 }
 

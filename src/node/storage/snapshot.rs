@@ -23,10 +23,10 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::num::NonZero;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use portwarden_table::State;
-use portwarden_util::guard;
 use rustix::fs::{Advice, fadvise};
 use tempfile::{NamedTempFile, TempPath};
 
@@ -125,7 +125,7 @@ impl SnapshotFile {
     /// - [`StoreError::FeatureLevel`] or [`StoreError::FeatureLevelTooOld`] if this build does not
     ///   support the feature level of the table.
     pub fn load(&self) -> Result<State, StoreError> {
-        if let Some(state) = guard(&self.0.verified).take() {
+        if let Some(state) = self.0.verified.lock().take() {
             return Ok(state);
         }
         let mut decoder = StateDecoder::default();
@@ -162,7 +162,7 @@ impl SnapshotFile {
     /// The errors of [`SnapshotFile::load`].
     pub fn verify(&self) -> Result<(), StoreError> {
         let state = self.load()?;
-        *guard(&self.0.verified) = Some(state);
+        *self.0.verified.lock() = Some(state);
         Ok(())
     }
 
@@ -565,7 +565,7 @@ impl SnapshotStore {
     pub fn install(&self, received: &SnapshotFile) -> Result<SnapshotFile, StoreError> {
         let dir = &self.shared.dir;
         let path = dir.join(name(received.head()));
-        let temp = guard(&received.0.temp).take();
+        let temp = received.0.temp.lock().take();
         let temp = match temp {
             Some(temp) if temp.parent() == Some(dir) => temp,
             _ => self.copy_to_temp(received)?,
@@ -581,7 +581,7 @@ impl SnapshotStore {
     }
 
     fn files(&self) -> MutexGuard<'_, Vec<SnapshotFile>> {
-        guard(&self.shared.files)
+        self.shared.files.lock()
     }
 
     /// Reports the ends of the snapshots to the [`Coverage`], which checks them against the log.

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden_util::guard;
+use parking_lot::{Mutex, MutexGuard};
 use sled::IVec;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -72,7 +72,7 @@ impl Maps {
 
 impl SimulatedDisk {
     fn state(&self) -> MutexGuard<'_, State> {
-        guard(&self.0)
+        self.0.lock()
     }
 
     /// Simulates a crash of the node. Only the first `kept` of the unflushed writes survive. A

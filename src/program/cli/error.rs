@@ -18,7 +18,6 @@
 //! are a [`Failure`], a [`JobError`], a [`NameError`] or a [`MachineError`].
 
 use std::io::{self, ErrorKind, Write as _};
-use std::process::ExitCode;
 
 use itertools::Itertools as _;
 use portwarden_client::error_keys as keys;
@@ -155,15 +154,15 @@ fn client_exit_code(error: &ClientError) -> u8 {
 }
 
 /// Prints an error on stderr, and returns its exit code.
-pub fn report(error: &anyhow::Error, format: Format, verbose: bool) -> ExitCode {
+pub fn report(error: &anyhow::Error, format: Format, verbose: bool) -> u8 {
     if let Some(&Exit(code)) = error.downcast_ref() {
-        return code.into();
+        return code;
     }
     let text =
         if format == Format::Json { to_json(error).to_string() } else { describe(error, verbose) };
     // If stderr is closed, the exit code still reports the failure.
     let _ = Escaping(Stderr).write_all(format!("{text}\n").as_bytes());
-    ExitCode::from(exit_code(error))
+    exit_code(error)
 }
 
 /// Returns the failed request behind an error, and the flags with which the command can be retried

@@ -340,8 +340,8 @@ async fn run(cli: Cli) -> ExitCode {
     let (format, verbose) = (globals.output, globals.verbose);
     if format == Format::Csv && !matches!(command, Command::User(User::History(_))) {
         let error = usage("--output: only `history` prints csv; use table, wide or json");
-        return report(&error, format, verbose);
+        return report(&error, format, verbose).into();
     }
     let result = dispatch(command, globals).await;
-    result.map_or_else(|error| report(&error, format, verbose), |()| ExitCode::SUCCESS)
+    result.map_or_else(|error| report(&error, format, verbose).into(), |()| ExitCode::SUCCESS)
 }

@@ -8,11 +8,11 @@ use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::num::NonZero;
 use std::sync::LazyLock;
-use std::time::{Duration, UNIX_EPOCH};
 
 use bytesize::ByteSize;
 use indicatif::{ProgressBar, ProgressStyle};
 use itertools::Itertools as _;
+use jiff::Timestamp;
 use portwarden_daemon::terminal::Escaping;
 use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1::liveness::Handle;
@@ -382,9 +382,8 @@ pub fn allocation_line(a: &v1::Allocation) -> String {
 
 /// Formats Unix time in milliseconds, as `2026-11-25T06:20:00Z`.
 pub fn timestamp(ms: u64) -> String {
-    // humantime cannot format dates after the year 9999, and `to_string` would panic.
-    let ms = ms.min(253_402_300_799_000);
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
+    let time = Timestamp::from_second((ms / 1000) as i64).unwrap_or(Timestamp::MAX);
+    format!("{time:.0}")
 }
 
 fn liveness_text(liveness: &v1::Liveness) -> String {

@@ -11,8 +11,6 @@
 //! - `Watch` is a POST too, and its response has one `WatchResponse` on each line. The last line is
 //!   an error.
 
-use std::convert::Infallible;
-
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::Request;
 use axum::http::HeaderMap;
@@ -111,7 +109,7 @@ fn lines(watch: Watch) -> Response {
             Err(status) => (error_json(&status).to_string().into_bytes(), None),
         };
         line.push(b'\n');
-        Some((Ok::<_, Infallible>(line), watch))
+        Some((Ok::<_, !>(line), watch))
     });
 
     // Without the second header, a default nginx holds the lines back until its buffer is full.

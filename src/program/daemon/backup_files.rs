@@ -12,6 +12,7 @@ use itertools::Itertools as _;
 use portwarden_raft::Backup;
 use portwarden_server::{backups, wall_clock};
 use portwarden_storage::{SnapshotFile, StoreError};
+use portwarden_table::Millis;
 use serde::Serialize;
 
 use crate::error::{conflict, usage};
@@ -87,7 +88,7 @@ impl fmt::Display for BackupOrigin {
             "{} (cluster {}, written {} ago, with members at {})",
             self.file.display(),
             self.cluster_id,
-            humantime::format_duration(age),
+            Millis::from(age),
             self.members.join(", ")
         )
     }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use portwarden_client::Client;
 use portwarden_table::WorkerName;
-use portwarden_util::{check_replaceable, write_file};
+use portwarden_util::{Publish, check_replaceable, write_file};
 use serde::{Deserialize, Serialize};
 
 use crate::error::usage;
@@ -125,7 +125,7 @@ impl ClientConfig {
             fs::copy(path, old)?;
         }
         // Every user of the host may read it: it has the paths of the credentials, and no secrets.
-        write_file(path, &text, 0o644, true)?;
+        write_file(path, &text, 0o644, Publish::Replace)?;
         fs::set_permissions(path, Permissions::from_mode(0o644))?; // despite the umask
         Ok(old)
     }

@@ -14,10 +14,9 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::Mutex;
 use std::time::Duration;
 
-use portwarden_util::guard;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
@@ -82,7 +81,7 @@ impl Counts {
 
 impl RateLimit {
     fn judge(&self, statement: Identifier, caller: Option<String>, now: Instant) -> Verdict {
-        let mut statements = guard(&self.0);
+        let mut statements = self.0.lock();
         let counts = statements.entry(statement).or_insert_with(|| Counts::new(now));
         if now - counts.began >= LOG_INTERVAL {
             *counts = Counts::new(now);

@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use derive_more::Display;
 use itertools::Itertools as _;
+use jiff::SpanRelativeTo;
+use jiff::fmt::friendly::SpanParser;
 use portwarden_grpc::check_host_port;
 use portwarden_listener::host_of;
 use portwarden_server::NodeId;
@@ -30,14 +32,34 @@ pub fn name<T: FromStr<Err = Invalid>>(text: &str) -> Result<String, String> {
     text.parse::<T>().map(|_| text.to_string()).map_err(limit)
 }
 
-/// Parses a duration such as `500ms`, `1h 30m` or `7d`. `shown` describes the limits in the error.
+/// Parses a duration such as `500ms`, `1h 30m`, `7d` or `0`. A year has 365.25 days, and a month
+/// 30.44, as in the durations that we print.
+pub fn any_duration(text: &str) -> Option<Duration> {
+    const YEAR: Duration = Duration::from_secs(31_557_600);
+    const MONTH: Duration = Duration::from_secs(2_630_016);
+
+    if text == "0" {
+        return Some(Duration::ZERO);
+    }
+    // jiff would read `1,000s` as one second, and the time of day `03:00:00` as three hours.
+    if text.contains([',', ':']) {
+        return None;
+    }
+
+    let span = SpanParser::new().parse_span(text.trim()).ok()?;
+    let years = YEAR * u32::try_from(span.get_years()).ok()?;
+    let months = MONTH * u32::try_from(span.get_months()).ok()?;
+    let rest = span.years(0).months(0).to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    Some(years + months + Duration::try_from(rest).ok()?)
+}
+
+/// Parses a duration within limits. `shown` describes the limits in the error.
 pub fn duration_in(
     limits: RangeInclusive<Duration>,
     shown: &str,
     text: &str,
 ) -> Result<Duration, String> {
-    let duration =
-        humantime::parse_duration(text).ok().filter(|duration| limits.contains(duration));
+    let duration = any_duration(text).filter(|duration| limits.contains(duration));
     duration.ok_or_else(|| format!("must be {shown}, such as 30s, 5m, 12h or 1d"))
 }
 
@@ -154,6 +176,39 @@ impl FromStr for InitialCluster {
         match nodes.len() {
             ..=INITIAL_NODES_MAX => Ok(InitialCluster(nodes)),
             count => Err(format!("{count} nodes given, at most {INITIAL_NODES_MAX} are allowed")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use portwarden_table::Millis;
+
+    use super::*;
+
+    #[test]
+    fn duration_has_one_meaning_or_is_refused() {
+        for (text, seconds) in [
+            ("0", 0),
+            ("90s", 90),
+            (" 1h 30m ", 5_400),
+            ("1.5h", 5_400),
+            ("2 days", 172_800),
+            ("1w", 604_800),
+            ("36500d", 3_153_600_000),
+            ("1y", 31_557_600),
+        ] {
+            assert_eq!(any_duration(text), Some(Duration::from_secs(seconds)), "{text}");
+        }
+        for text in ["", "30", "30M", "1,000s", "03:00:00", "-1h", "-1y", "1h ago", "99999y"] {
+            assert_eq!(any_duration(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn printed_duration_is_read_back() {
+        for ms in [0, 1, 61_001, 86_400_001, 7_776_000_000, 3_153_600_000_000] {
+            assert_eq!(any_duration(&Millis(ms).to_string()), Some(Duration::from_millis(ms)));
         }
     }
 }

@@ -21,7 +21,6 @@ mod options;
 mod socket;
 mod worker;
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -235,7 +234,7 @@ async fn serve_users(
     socket: &Path,
     config_path: &Path,
     report: Report<'_>,
-) -> anyhow::Result<Infallible> {
+) -> anyhow::Result<!> {
     if machine.is_name_tentative() {
         wait_for_worker(client, machine, &[]).await?;
         // A full disk must not stop the machine.
@@ -433,7 +432,7 @@ async fn follow_members(
     machine: &Machine,
     mut written: ClientConfig,
     path: &Path,
-) -> anyhow::Result<Infallible> {
+) -> anyhow::Result<!> {
     loop {
         sleep(MEMBERS_CHECK_EVERY).await;
         let Ok(members) = client.member_endpoints().await else { continue };

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use anyhow::Context as _;
 use portwarden_server::Credentials;
-use portwarden_util::write_file;
+use portwarden_util::{Publish, write_file};
 use serde::{Deserialize, Serialize};
 
 use crate::error::usage;
@@ -62,7 +62,7 @@ impl UpToml {
         }
         let path = data_dir.join(FILE);
         let text = toml::to_string(&after)?;
-        write_file(&path, &text, 0o644, true)
+        write_file(&path, &text, 0o644, Publish::Replace)
             .with_context(|| format!("cannot write {}", path.display()))
     }
 

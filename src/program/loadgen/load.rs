@@ -5,11 +5,11 @@
 //! of callers.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use portwarden_util::guard;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -105,12 +105,12 @@ pub async fn drive(
 
     // The results of the warm-up are discarded.
     tokio::time::sleep(warm_up).await;
-    *guard(&measured) = Some(Measured::default());
+    *measured.lock() = Some(Measured::default());
     let began = Instant::now();
     over.await;
 
     let mut is_empty = false;
-    if let Some(so_far) = &mut *guard(&measured) {
+    if let Some(so_far) = &mut *measured.lock() {
         so_far.is_over = true;
         is_empty = so_far.by_kind.is_empty() && so_far.errors == 0;
     }
@@ -118,7 +118,7 @@ pub async fn drive(
         ended?;
     }
     let seconds = began.elapsed().as_secs_f64();
-    let all = guard(&measured).take();
+    let all = measured.lock().take();
 
     while let Some(ended) = running.join_next().await {
         ended?;
@@ -153,7 +153,7 @@ async fn call_repeatedly(mut caller: Box<dyn Caller>, measured: Arc<Mutex<Option
         let began = Instant::now();
         let result = caller.call().await;
 
-        let mut locked = guard(&measured);
+        let mut locked = measured.lock();
         let Some(measured) = locked.as_mut() else { return };
         match result {
             Ok(done) => {

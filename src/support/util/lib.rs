@@ -1,9 +1,8 @@
-//! Helpers for all modules: blocking work on separate threads, mutexes that survive a panic, files
-//! that are written as a whole, a standard error that never blocks, and rate limits.
+//! Helpers for all modules: blocking work on separate threads, files that are written as a whole, a
+//! standard error that never blocks, and rate limits.
 
 mod background;
 mod file;
-mod lock;
 #[cfg(feature = "runtime")]
 pub mod runtime;
 pub mod stderr;
@@ -11,7 +10,6 @@ mod token_bucket;
 mod warning;
 
 pub use background::*;
-pub use file::{check_replaceable, write_file};
-pub use lock::guard;
+pub use file::{Publish, check_replaceable, fill_file, write_file};
 pub use token_bucket::TokenBucket;
 pub use warning::{REPEAT_WARNING_AFTER, RepeatedWarning};

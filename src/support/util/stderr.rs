@@ -9,12 +9,11 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use tracing::warn;
-
-use crate::guard;
 
 /// The size of the queue, which is enough for about 20 000 lines.
 const QUEUE_MAX_BYTES: usize = 4 << 20;
@@ -56,14 +55,14 @@ pub fn start_queue() -> io::Result<()> {
 pub fn flush() {
     if let Some(queue) = QUEUE.get() {
         queue.wait_until_empty();
-        guard(&queue.state).shorten_to(LAST_LINES_MAX_BYTES);
+        queue.state.lock().shorten_to(LAST_LINES_MAX_BYTES);
         queue.wait_until_empty();
     }
 }
 
 /// The number of lines that the queue has dropped since its start.
 pub fn dropped_lines() -> u64 {
-    QUEUE.get().map_or(0, |queue| guard(&queue.state).dropped)
+    QUEUE.get().map_or(0, |queue| queue.state.lock().dropped)
 }
 
 #[derive(Default)]
@@ -102,7 +101,7 @@ impl State {
 
 impl Queue {
     fn push(&self, line: Vec<u8>) {
-        let mut state = guard(&self.state);
+        let mut state = self.state.lock();
         state.bytes += line.len();
         state.lines.push_back(line);
         state.shorten_to(QUEUE_MAX_BYTES);
@@ -111,25 +110,27 @@ impl Queue {
     }
 
     fn wait_until_empty(&self) {
-        let is_busy = |state: &mut State| state.is_busy;
-        drop(self.emptied.wait_timeout_while(guard(&self.state), FLUSH_TIMEOUT, is_busy));
+        self.emptied.wait_while_for(&mut self.state.lock(), |state| state.is_busy, FLUSH_TIMEOUT);
     }
 
     /// Waits for a line, and writes it.
     fn write_next(&self, out: &mut impl Write) {
-        let state = self.filled.wait_while(guard(&self.state), |state| state.lines.is_empty());
-        let line = state.unwrap_or_else(PoisonError::into_inner).pop().unwrap_or_default();
+        let mut state = self.state.lock();
+        self.filled.wait_while(&mut state, |state| state.lines.is_empty());
+        let line = state.pop().unwrap_or_default();
+        drop(state);
+
         // A closed standard error must not end the process.
         let _ = out.write_all(&line);
 
-        let mut state = guard(&self.state);
+        let mut state = self.state.lock();
         if state.lines.is_empty() && state.dropped > state.reported {
             let lines = state.dropped - state.reported;
             state.reported = state.dropped;
             // The warning goes through this queue.
             drop(state);
             warn!(lines, "dropped log lines, because stderr was read too slowly");
-            state = guard(&self.state);
+            state = self.state.lock();
         }
         if state.lines.is_empty() {
             state.is_busy = false;
@@ -150,11 +151,11 @@ mod tests {
         }
 
         let mut written = Vec::new();
-        while guard(&queue.state).is_busy {
+        while queue.state.lock().is_busy {
             queue.write_next(&mut written);
         }
         written.dedup();
         assert_eq!(written, [3, 4, 5, 6]);
-        assert_eq!(guard(&queue.state).reported, 2);
+        assert_eq!(queue.state.lock().reported, 2);
     }
 }

@@ -1,7 +1,6 @@
 //! Connects the agent to its [`Enforcer`], which needs the samples of the host, and adds to the
 //! reports.
 
-use std::convert::Infallible;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
@@ -44,7 +43,7 @@ pub fn open(
 
 /// Runs the enforcer, and reads the quotas when it needs them. They are no part of the worker's
 /// watch.
-pub async fn run(enforcer: Arc<Enforcer>, client: Client, host: Arc<dyn Host>) -> Infallible {
+pub async fn run(enforcer: Arc<Enforcer>, client: Client, host: Arc<dyn Host>) -> ! {
     let limit_deadlines = async {
         loop {
             tokio::time::sleep(GRACE_INTERVAL).await;

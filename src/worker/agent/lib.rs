@@ -55,15 +55,16 @@ mod worker_view;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{FutureExt as _, OptionFuture, join};
+use parking_lot::Mutex;
 use portwarden_client::{Client, ClientError};
 use portwarden_enforce::{Enforcer, Scope};
 use portwarden_probes::{Host, LocalPorts, Seen, loopback};
 use portwarden_proto::{Precondition, Reason, v1};
-use portwarden_util::{REPEAT_WARNING_AFTER, RepeatedWarning, guard, spawn_blocking};
+use portwarden_util::{REPEAT_WARNING_AFTER, RepeatedWarning, spawn_blocking};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Code;
@@ -503,9 +504,9 @@ impl Agent {
             let mut seen = host.look(&plan.wanted)?;
             let ended = plan.ended_tokens(&known, &seen);
             if let Some(look) = &mut seen.gpus {
-                guard(&slow_gpus).accept_answers(look, &known, &ended);
+                slow_gpus.lock().accept_answers(look, &known, &ended);
             }
-            let report = sample::report(&kernel, &known, &plan, &seen, &mut guard(&seen_open));
+            let report = sample::report(&kernel, &known, &plan, &seen, &mut seen_open.lock());
             Ok((kernel, seen, report))
         });
         let (kernel, seen, mut report) = match sampled.await.map_err(io::Error::other).flatten() {

@@ -10,7 +10,6 @@
 //! the size that a user can choose.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -130,7 +129,7 @@ pub async fn follow(
     worker: String,
     shown: watch::Sender<WorkerView>,
     enforcer: Option<Arc<Enforcer>>,
-) -> Infallible {
+) -> ! {
     loop {
         let Err(error) = follow_from_listing(&client, &worker, &shown, enforcer.as_ref()).await;
         warn!(%error, "the watch of the worker has failed; listing it again");
@@ -144,7 +143,7 @@ async fn follow_from_listing(
     name: &str,
     shown: &watch::Sender<WorkerView>,
     enforcer: Option<&Arc<Enforcer>>,
-) -> Result<Infallible, ClientError> {
+) -> Result<!, ClientError> {
     let request = v1::ListRequest { worker: name.into(), ..Default::default() };
     let Listing { items, revision } = client.list_map(request, entry).await?;
     // The record is fetched after the allocations have been listed, so it is at least as recent as

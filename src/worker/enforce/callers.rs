@@ -4,9 +4,9 @@
 //! subordinate user ids.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
-use portwarden_util::guard;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 /// Maximum number of jobs of one account on a machine, and of its connections to the agent.
@@ -28,7 +28,7 @@ impl Callers {
         self.get(uid).unwrap_or_else(|| {
             let connections = Arc::new(Semaphore::new(JOBS_PER_ACCOUNT_MAX));
             let caller = Arc::new(Caller { uid, connections, turn: Default::default() });
-            let mut callers = guard(&self.0);
+            let mut callers = self.0.lock();
             callers.retain(|_, caller| caller.strong_count() > 0);
             callers.insert(uid, Arc::downgrade(&caller));
             caller
@@ -36,6 +36,6 @@ impl Callers {
     }
 
     pub fn get(&self, uid: u32) -> Option<Arc<Caller>> {
-        guard(&self.0).get(&uid)?.upgrade()
+        self.0.lock().get(&uid)?.upgrade()
     }
 }

@@ -1,15 +1,15 @@
 //! Starts the enforcement, and runs the tasks that keep its [`State`] up to date.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_proto::v1;
-use portwarden_util::{guard, spawn_blocking};
+use portwarden_util::spawn_blocking;
 use rustix::process::{self, Resource::Nofile, Rlimit};
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
@@ -96,7 +96,7 @@ impl Enforcer {
     }
 
     /// Runs until it is dropped. The rules stay in the kernel afterwards.
-    pub async fn run(self: Arc<Self>, check_driver: DriverCheck) -> Infallible {
+    pub async fn run(self: Arc<Self>, check_driver: DriverCheck) -> ! {
         let mut tasks = JoinSet::new();
         tasks.spawn(self.clone().repeat(REVIEW_INTERVAL, 1, Enforcer::review_jobs));
         tasks.spawn(self.clone().repeat(REFRESH_INTERVAL, 1, Enforcer::refresh_accounts));
@@ -111,7 +111,7 @@ impl Enforcer {
     /// enforcement must not begin.
     pub async fn observe(self: &Arc<Self>, mut seen: Observation) -> io::Result<Vec<String>> {
         let observe = |this: &Self| {
-            let mut state = guard(&this.state);
+            let mut state = this.state.lock();
             let reported = seen.ephemeral_overlap.take();
             let overlap = if state.machine.scope.has_ports() { reported } else { None };
             if let Some(why) = &overlap
@@ -133,7 +133,7 @@ impl Enforcer {
     /// The tokens of the allocations whose jobs have ended, each with whether the job has a
     /// container.
     pub fn ended_jobs(&self) -> Vec<(u64, bool)> {
-        let state = guard(&self.state);
+        let state = self.state.lock();
         let describe = |job: &Job| {
             Some((state.grants.get(&job.key)?.held.token, job.cgroups.container.is_some()))
         };
@@ -141,40 +141,40 @@ impl Enforcer {
     }
 
     pub fn scope(&self) -> Scope {
-        guard(&self.state).machine.scope
+        self.state.lock().machine.scope
     }
 
     /// Whether rules for GPUs are in force.
     pub fn controls_gpus(&self) -> bool {
-        let state = guard(&self.state);
+        let state = self.state.lock();
         state.machine.scope.has_gpus() && state.filters.is_attached && !state.is_removed
     }
 
     /// The user id of an allocation's account. `None` if it is unknown.
     pub fn account_of(&self, held: &v1::Allocation) -> Option<u32> {
-        Some(guard(&self.state).grants.get(&held.into())?.account.as_ref()?.uid)
+        Some(self.state.lock().grants.get(&held.into())?.account.as_ref()?.uid)
     }
 
     pub fn exempt_users(&self) -> BTreeSet<u32> {
-        guard(&self.state).machine.exempt.clone()
+        self.state.lock().machine.exempt.clone()
     }
 
     /// Whether a job has a deadline that only its holder has chosen.
     pub fn needs_graces(&self) -> bool {
-        guard(&self.state).jobs.values().any(|job| job.needs_grace_of.is_some())
+        self.state.lock().jobs.values().any(|job| job.needs_grace_of.is_some())
     }
 
     /// Limits these deadlines by the graces of the jobs' owners.
     pub fn apply_graces(&self, grace_of: impl Fn(&str) -> Duration) {
         let apply = |job: &mut Job| job.apply_grace(&grace_of);
-        guard(&self.state).attempt(|state| state.jobs.values_mut().try_for_each(apply));
+        self.state.lock().attempt(|state| state.jobs.values_mut().try_for_each(apply));
     }
 
     /// Replaces all allocations of the worker. The first call must precede [`Enforcer::observe`].
     pub async fn relist(self: &Arc<Self>, listed: Vec<Arc<v1::Allocation>>) {
         let relist = |this: &Self| {
             let grants = listed.into_iter().map(|held| this.grant(held)).collect();
-            guard(&this.state).relist(grants);
+            this.state.lock().relist(grants);
         };
         self.blocking(relist).await;
     }
@@ -187,30 +187,30 @@ impl Enforcer {
             let (ended, current): (Vec<_>, _) =
                 changes.into_iter().partition(|(_, has_ended)| *has_ended);
             for (held, _) in ended {
-                guard(&this.state).attempt(|state| state.end(&held));
+                this.state.lock().attempt(|state| state.end(&held));
             }
             let grants = current.into_iter().map(|(held, _)| this.grant(held)).collect();
-            guard(&this.state).put_all(grants);
+            this.state.lock().put_all(grants);
         };
         self.blocking(update).await;
     }
 
     fn grant(&self, held: Arc<v1::Allocation>) -> Grant {
-        let uid = guard(&self.accounts).uid_of(&held);
+        let uid = self.accounts.lock().uid_of(&held);
         Grant { held, account: uid.map(|uid| self.callers.admit(uid)) }
     }
 
     fn review_jobs(&self) {
-        guard(&self.state).attempt(|state| state.review_jobs(|| self.job_ended.notify_one()));
+        self.state.lock().attempt(|state| state.review_jobs(|| self.job_ended.notify_one()));
     }
 
     /// Reads the exempt users, and repeats the lookups of accounts that have failed.
     fn refresh_accounts(&self) {
-        guard(&self.accounts).cache.clear();
+        self.accounts.lock().cache.clear();
         let if_unknown = |grant: &Grant| grant.account.is_none().then(|| grant.held.clone());
-        let unknown: Vec<_> = guard(&self.state).grants.values().filter_map(if_unknown).collect();
+        let unknown: Vec<_> = self.state.lock().grants.values().filter_map(if_unknown).collect();
         for found in unknown.into_iter().map(|held| self.grant(held)) {
-            let mut state = guard(&self.state);
+            let mut state = self.state.lock();
             let current = state.grants.get(&(&*found.held).into());
             if found.account.is_some() && current.is_some_and(|grant| grant.held == found.held) {
                 state.attempt(|state| state.put(found));
@@ -218,13 +218,13 @@ impl Enforcer {
         }
 
         let exempt = exempt_users().map_err(cannot("read the exempt users"));
-        guard(&self.state).attempt(|state| exempt.map(|users| state.machine.exempt = users));
+        self.state.lock().attempt(|state| exempt.map(|users| state.machine.exempt = users));
     }
 
     fn scan(&self) {
-        let managed = guard(&self.state).machine.managed_nodes();
+        let managed = self.state.lock().machine.managed_nodes();
         let found = descriptors::scan(&managed);
-        let state = &mut *guard(&self.state);
+        let state = &mut *self.state.lock();
         let describe = |OpenGpus { pid, uid, cgroup, nodes }| {
             let is_kept = |(node, _): &_| !state.filters.has_right(*node, cgroup, uid);
             let (_, index) = nodes.into_iter().find(is_kept)?;
@@ -239,12 +239,7 @@ impl Enforcer {
 
     /// Repeats blocking work. The pause is `interval`, or `factor` times the duration of the work
     /// if that is longer.
-    async fn repeat(
-        self: Arc<Self>,
-        interval: Duration,
-        factor: u32,
-        work: fn(&Self),
-    ) -> Infallible {
+    async fn repeat(self: Arc<Self>, interval: Duration, factor: u32, work: fn(&Self)) -> ! {
         loop {
             let started = Instant::now();
             self.blocking(work).await;
@@ -269,7 +264,7 @@ impl Enforcer {
 impl Drop for Enforcer {
     /// A first start that has failed leaves the machine as it was.
     fn drop(&mut self) {
-        if self.is_first_start && !guard(&self.state).filters.is_attached {
+        if self.is_first_start && !self.state.lock().filters.is_attached {
             let _ = store::remove();
         }
     }

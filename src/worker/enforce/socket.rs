@@ -1,16 +1,16 @@
 //! Serves the requests of `run`. The kernel names the user and the process of each connection.
 
-use std::convert::Infallible;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_proto::v1;
-use portwarden_util::{guard, spawn_blocking};
+use portwarden_util::spawn_blocking;
 use rustix::net::SendFlags;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
@@ -75,7 +75,7 @@ pub async fn accept_in_turn(listener: &UnixListener) -> UnixStream {
     }
 }
 
-pub async fn serve(listener: &UnixListener, callers: &Callers, handler: Handler) -> Infallible {
+pub async fn serve(listener: &UnixListener, callers: &Callers, handler: Handler) -> ! {
     let _root = callers.admit(0);
     loop {
         let mut stream = accept_in_turn(listener).await;
@@ -124,21 +124,21 @@ pub struct Handler {
 impl Handler {
     fn handle(&self, request: Request, pid: i32, uid: u32) -> io::Result<VisibleGpus> {
         let Handler { state, check_driver } = self;
-        let visible = guard(state).authorize(&request, uid)?;
+        let visible = state.lock().authorize(&request, uid)?;
 
         match request.action {
             Action::Check => {}
-            Action::Share(cgroups) => guard(state).share(&request.key, cgroups)?,
+            Action::Share(cgroups) => state.lock().share(&request.key, cgroups)?,
             Action::Enter(settings) => {
-                guard(state).admit_job(&request.key, uid)?;
+                state.lock().admit_job(&request.key, uid)?;
                 // The kernel takes milliseconds to move a process, so the state is not locked
                 // meanwhile.
                 let job = Job::create(request.key, pid, uid, settings)?;
-                guard(state).add_job(job)?;
+                state.lock().add_job(job)?;
             }
             Action::Finish => {
                 // The driver can take seconds, too.
-                let held = guard(state).finish_job(&request.key)?;
+                let held = state.lock().finish_job(&request.key)?;
                 if let Some(held) = held {
                     check_driver(&held)?;
                 }

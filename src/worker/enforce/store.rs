@@ -13,6 +13,7 @@ use std::io;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use portwarden_util::{Publish, write_file};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -65,7 +66,7 @@ pub fn lock() -> io::Result<File> {
 
 /// Replaces a file atomically. All users can read it, whatever the umask is.
 pub fn write(name: &str, text: &str) -> io::Result<()> {
-    portwarden_util::write_file(&path(name), text, 0o644, true)
+    write_file(&path(name), text, 0o644, Publish::Replace)
         .and_then(|()| fs::set_permissions(path(name), Permissions::from_mode(0o644)))
         .map_err(cannot(format!("write {DIR}/{name}")))
 }

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
+use portwarden_util::{Publish, write_file};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -23,21 +24,18 @@ pub fn read<T: DeserializeOwned>(file: &Path) -> io::Result<T> {
 
 /// Creates a private file atomically and durably. Fails if it exists.
 pub fn create(file: &Path, value: &impl Serialize) -> io::Result<()> {
-    portwarden_util::write_file(file, &serde_json::to_string(value)?, 0o600, false)
-        .map_err(at(file))?;
+    write_file(file, &serde_json::to_string(value)?, 0o600, Publish::Create).map_err(at(file))?;
     sync_parent(file)
 }
 
 /// Replaces a private file atomically.
 pub fn replace(file: &Path, value: &impl Serialize) -> io::Result<()> {
-    portwarden_util::write_file(file, &serde_json::to_string(value)?, 0o600, true).map_err(at(file))
+    write_file(file, &serde_json::to_string(value)?, 0o600, Publish::Replace).map_err(at(file))
 }
 
 /// Like [`replace`], without a sync. After a loss of power, the file may be unreadable.
 pub fn replace_cache(file: &Path, value: &impl Serialize) -> io::Result<()> {
-    let mut temp = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(file))?;
-    temp.write_all(&serde_json::to_vec(value)?)?;
-    Ok(temp.into_temp_path().persist(file)?)
+    write_file(file, &serde_json::to_string(value)?, 0o600, Publish::ReplaceUnsynced)
 }
 
 /// Like [`create`], but stores the value as the target of a symbolic link. Below 60 bytes, that

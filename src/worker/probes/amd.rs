@@ -24,10 +24,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use itertools::Itertools as _;
-use portwarden_util::guard;
+use parking_lot::Mutex;
 
 use super::absence::{GONE, absent_if};
 use super::gpus::{
@@ -73,7 +72,7 @@ impl Gpus for Amd {
         let counts = nodes.values().counts_by(|node| node.unique_id);
         let partitions = nodes.extract_if(.., |_, node| counts[&node.unique_id] > 1).collect_vec();
 
-        let asked = &mut *guard(&self.asked);
+        let asked = &mut *self.asked.lock();
         asked.retain(|index, _| nodes.contains_key(index));
         for (index, node) in nodes {
             let sys = self.sys.clone();

@@ -24,11 +24,11 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, Weak, mpsc};
+use std::sync::{Arc, Weak, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use portwarden_util::guard;
+use parking_lot::Mutex;
 
 use super::accounts::find_range;
 use crate::process_tree::Process;
@@ -89,13 +89,13 @@ pub fn read_each<'a, T: Send + 'static>(
     }
 
     if began.elapsed() >= READ_TIMEOUT {
-        guard(&OVERDUE).extend(readers);
+        OVERDUE.lock().extend(readers);
     }
     results.into_iter().collect()
 }
 
 fn overdue_pids(key: Key) -> Vec<u32> {
-    let mut readers = guard(&OVERDUE);
+    let mut readers = OVERDUE.lock();
     readers.retain(|(_, pid)| pid.strong_count() > 0);
     let own = readers.iter().filter(|(of, _)| *of == key);
     own.filter_map(|(_, pid)| Some(pid.upgrade()?.load(Relaxed))).collect()
@@ -137,7 +137,7 @@ mod tests {
         let all = Vec::from_iter((1..=10).map(process));
         eventually(|| {
             let hanging = hanging.to_vec();
-            let read = move |pid| Ok(hanging.contains(&pid).then(|| drop(guard(gate))));
+            let read = move |pid| Ok(hanging.contains(&pid).then(|| drop(gate.lock())));
             let known = Vec::from_iter(read_each(all.iter(), read).into_keys());
             if known == expected { Ok(()) } else { Err(known) }
         });
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn only_the_hanging_process_is_unknown_and_only_while_it_hangs() {
         static GATE: Mutex<()> = Mutex::new(());
-        let closed = guard(&GATE);
+        let closed = GATE.lock();
         wait_for_results(61_000, &[5], &GATE, &[1, 2, 3, 4, 6, 7, 8, 9, 10]);
         drop(closed);
         wait_for_results(61_000, &[5], &GATE, &Vec::from_iter(1..=10));
@@ -155,9 +155,9 @@ mod tests {
     #[test]
     fn many_hanging_processes_take_few_threads_and_hide_no_other_account() {
         static GATE: Mutex<()> = Mutex::new(());
-        let _closed = guard(&GATE);
+        let _closed = GATE.lock();
         wait_for_results(62_000, &Vec::from_iter(1..=8), &GATE, &[10]);
-        let threads = guard(&OVERDUE).iter().filter(|((uid, _), _)| *uid == 62_000).count();
+        let threads = OVERDUE.lock().iter().filter(|((uid, _), _)| *uid == 62_000).count();
         assert!(threads <= OVERDUE_READS_MAX);
     }
 

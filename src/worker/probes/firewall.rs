@@ -25,8 +25,8 @@ use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::ops::RangeInclusive;
 
+use libc::NETLINK_NETFILTER;
 use netlink_packet_core::{NLA_HEADER_SIZE, NLM_F_ACK, NLM_F_DUMP, NlasIterator};
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 
 use super::absence::{FORBIDDEN, UNSUPPORTED, absent_if};

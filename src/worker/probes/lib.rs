@@ -51,12 +51,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
-use portwarden_util::guard;
 use rustix::process::{Pid, Signal, kill_process};
 
 pub use self::absence::{GONE, absent_if};
@@ -288,7 +287,7 @@ impl Linux {
 
     /// Adds the sockets to a sample, with their owners.
     fn add_sockets(&self, sockets: Vec<Socket>, seen: &mut Seen) {
-        let mut owners = guard(&self.owners);
+        let mut owners = self.owners.lock();
         let owners = owners.of(&sockets, &seen.processes);
         let owned = |s: Socket| (s, owners.of.get(&s.inode).cloned().unwrap_or_default());
         seen.sockets = sockets.into_iter().map(owned).collect();
@@ -298,7 +297,7 @@ impl Linux {
     /// The requested ports that a firewall rule publishes, each with the address that the rule
     /// sends connections to, if it is known.
     fn published(&self, wanted: &[RangeInclusive<u16>]) -> io::Result<Vec<(u16, Option<IpAddr>)>> {
-        let mut firewall = guard(&self.firewall);
+        let mut firewall = self.firewall.lock();
         let in_rules = |error| io::Error::other(format!("firewall rules: {error}"));
         let published = firewall.published().map_err(in_rules)?;
         let is_wanted = |port: &u16| wanted.iter().any(|ports| ports.contains(port));
@@ -495,7 +494,7 @@ mod tests {
         let mut child = std::process::Command::new("true").spawn().unwrap();
         let ended = child.id();
         child.wait().unwrap();
-        for pids in guard(&host.owners).last.of.values_mut() {
+        for pids in host.owners.lock().last.of.values_mut() {
             *pids = [ended].into();
         }
         let seen = host.look(&wanted).unwrap();

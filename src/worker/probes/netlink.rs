@@ -14,14 +14,14 @@ const HEADER_BYTES: usize = 16;
 
 /// Returns the payloads of the response. `flags` must have `NLM_F_DUMP` or `NLM_F_ACK`, so that the
 /// kernel marks its end.
-pub fn request(protocol: isize, kind: u16, flags: u16, payload: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+pub fn request(protocol: i32, kind: u16, flags: u16, payload: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     request_first(usize::MAX, protocol, kind, flags, payload)
 }
 
 /// Like [`request`], but stops reading after `count` payloads.
 pub fn request_first(
     count: usize,
-    protocol: isize,
+    protocol: i32,
     kind: u16,
     flags: u16,
     payload: &[u8],
@@ -36,11 +36,11 @@ pub fn request_first(
     socket.send(&request.into_inner(), 0)?;
 
     let mut payloads = Vec::new();
+    let mut datagram = vec![0; DATAGRAM_MAX_BYTES];
     for _ in 0..DATAGRAMS_MAX {
-        let mut datagram = Vec::with_capacity(DATAGRAM_MAX_BYTES);
-        socket.recv(&mut datagram, 0)?;
+        let length = socket.recv(&mut datagram, 0)?;
 
-        let mut rest = &datagram[..];
+        let mut rest = &datagram[..length];
         while !rest.is_empty() {
             let message = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
             if message.flags() & NLM_F_DUMP_INTR != 0 {

@@ -314,9 +314,8 @@ pub fn in_time_namespace() -> bool {
 mod tests {
     use std::net::TcpListener;
     use std::process::{Command, Stdio};
-    use std::sync::Mutex;
 
-    use portwarden_util::guard;
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::testing::eventually;
@@ -364,7 +363,7 @@ mod tests {
     fn own_program_is_read_although_later_processes_use_up_the_time() {
         const SERVER: u32 = 5_000_000; // above every real pid
         static GATE: Mutex<()> = Mutex::new(());
-        let _closed = guard(&GATE);
+        let _closed = GATE.lock();
 
         let process = |pid, parent| Process { pid, parent, ..Process::default() };
         let workers = (1..10).map(|number| process(SERVER + number, SERVER));
@@ -372,7 +371,7 @@ mod tests {
         let all = workers.chain(others).chain([process(SERVER, std::process::id())]).collect();
         let read = |pid| {
             if pid != SERVER {
-                drop(guard(&GATE));
+                drop(GATE.lock());
             }
             Ok(())
         };

@@ -18,13 +18,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use itertools::{Itertools as _, iproduct};
+use libc::NETLINK_SOCK_DIAG;
 use netlink_packet_core::{NLM_F_DUMP, Parseable as _};
 use netlink_packet_sock_diag::constants::{
     AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP, SOCK_DIAG_BY_FAMILY, TCP_CLOSE, TCP_LISTEN,
     TCP_SYN_SENT,
 };
 use netlink_packet_sock_diag::inet::InetResponseHeader;
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use procfs::net::{TcpNetEntry, UdpNetEntry};
 use procfs::{ProcError, ProcResult};
 

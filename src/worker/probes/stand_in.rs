@@ -46,8 +46,8 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 const SOURCE: &str = include_str!("stand_in.c");
@@ -129,7 +129,7 @@ impl StandIn {
         command.envs((process["in_desktop"] == true).then_some(("XDG_CURRENT_DESKTOP", "KDE")));
         let child = command.stdin(Stdio::piped()).spawn().expect("the system has /bin/sh");
         let pid = child.id();
-        self.processes.lock().unwrap().push(child);
+        self.processes.lock().push(child);
         pid
     }
 
@@ -162,7 +162,7 @@ impl StandIn {
 
 impl Drop for StandIn {
     fn drop(&mut self) {
-        for child in self.processes.get_mut().unwrap() {
+        for child in self.processes.get_mut() {
             let _ = child.kill().and_then(|()| child.wait());
         }
     }

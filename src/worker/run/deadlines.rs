@@ -10,7 +10,6 @@
 //! 5:00  SIGKILL, unless the job has asked for a shorter stop timeout
 //! ```
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
@@ -110,7 +109,7 @@ impl Deadlines {
     }
 
     /// Logs a warning shortly before the end, once for each value of the time limit.
-    pub async fn warn_before_end(self, name: String) -> Infallible {
+    pub async fn warn_before_end(self, name: String) -> ! {
         let mut changes = self.0.subscribe();
         let mut warned_of = None;
         loop {

@@ -5,7 +5,6 @@
 //! the cluster for its last report.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use portwarden_client::Client;
@@ -19,7 +18,7 @@ const CHECK_PAUSE_MIN: Duration = Duration::from_secs(1);
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// Logs each foreign compute process and each quarantine on the GPUs of the allocation once.
-pub async fn warn_of_trouble(client: Client, held: v1::Allocation) -> Infallible {
+pub async fn warn_of_trouble(client: Client, held: v1::Allocation) -> ! {
     let mut pause = CHECK_PAUSE_MIN;
     let mut logged = BTreeSet::new();
     loop {

@@ -5,7 +5,6 @@
 //! kills them before the jobs that kept to theirs.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::{fs, io};
 
 use portwarden_probes::memory::{self, descendants, pause_after};
@@ -17,7 +16,7 @@ const FIRST_VICTIM: &str = "1000";
 
 /// Warns once if the descendants of this process use more than `reserved_bytes`, and adjusts their
 /// scores.
-pub async fn watch(reserved_bytes: u64) -> Infallible {
+pub async fn watch(reserved_bytes: u64) -> ! {
     let (mut was_above, mut has_warned) = (false, false);
     let mut took = Duration::ZERO;
     loop {

@@ -111,6 +111,22 @@ fn children_that_run_has_inherited_are_left_alone() {
     send(pids[0], "KILL");
 }
 
+/// Model servers gain from huge pages, and our own processes would only grow.
+#[test]
+fn run_requests_no_huge_pages_and_leaves_them_to_its_program() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 2);
+    let script = "grep THP_enabled /proc/self/status; grep VmFlags /proc/$PPID/smaps";
+    let run = cluster.cli(&["run", "--worker", "w", "--ports", "1", "--", "sh", "-c", script]);
+    let output = run.stdout();
+
+    let (of_program, mappings_of_run) = output.split_once('\n').expect("two parts");
+    let own_status = std::fs::read_to_string("/proc/self/status").expect("the status");
+    assert!(own_status.lines().any(|line| line == of_program), "{of_program}");
+    assert!(mappings_of_run.contains("VmFlags"), "{}", run.stderr());
+    assert!(!mappings_of_run.split_whitespace().any(|flag| flag == "hg"), "{mappings_of_run}");
+}
+
 /// An inference engine chose its own second port, and another instance held that port. In
 /// portwarden one claim can have several named ports and a contiguous block. The program gets all
 /// of them in its environment and its arguments.

@@ -18,7 +18,7 @@ use portwarden_harness::caller::Credentials;
 use portwarden_harness::history::Record;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::watch;
 
 use self::operator::Operator;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use portwarden_harness::caller::{Caller, Credentials};
 use portwarden_harness::history::Record;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 

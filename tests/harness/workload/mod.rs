@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use portwarden_grpc::replay::{Request, Response};
 use portwarden_proto::v1;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep, sleep_until};
 

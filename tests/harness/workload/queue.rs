@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use portwarden_grpc::replay::{Request, Response};
 use portwarden_proto::v1;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tokio::time::{Instant, sleep};
 use v1::await_response::State;

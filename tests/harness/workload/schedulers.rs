@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use portwarden_grpc::replay::Request;
 use portwarden_proto::v1;
-use rand::Rng as _;
+use rand::RngExt as _;
 use v1::gpu_request::Share;
 
 use super::{Actor, GPU_BYTES, Workload, boot_id, grant_lease, hot_claim, release, take_over};

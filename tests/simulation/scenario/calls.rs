@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use goldenscript::Context;
 use itertools::Itertools as _;
+use jiff::SignedDuration;
 use portwarden_client::{Claim, ClientError};
 use portwarden_proto::v1;
 use portwarden_proto::v1::allocator_client::AllocatorClient;
@@ -45,7 +46,7 @@ pub enum Call {
         #[arg(key)]
         lease: Option<String>,
         #[arg(key)]
-        confirm_within: Option<humantime::Duration>,
+        confirm_within: Option<SignedDuration>,
         #[arg(key, optional)]
         bound: bool,
     },
@@ -70,7 +71,7 @@ pub enum Call {
     Forward(String, String),
 
     /// Grants a lease with this name and TTL.
-    LeaseGrant(String, humantime::Duration),
+    LeaseGrant(String, SignedDuration),
     /// Prints the allocations of a lease.
     LeaseGet(String),
     LeaseRevoke(String),
@@ -100,7 +101,7 @@ pub enum Call {
         #[arg(key)]
         voters: Option<u32>,
         #[arg(key)]
-        replace_after: Option<humantime::Duration>,
+        replace_after: Option<SignedDuration>,
     },
     TransferLeader(String),
 }
@@ -163,7 +164,9 @@ impl Scenario {
             }),
             Call::Forward(from, to) => self.forward(&from, &to),
 
-            Call::LeaseGrant(name, ttl) => self.spawn(leases.grant(client, name, *ttl)),
+            Call::LeaseGrant(name, ttl) => {
+                self.spawn(leases.grant(client, name, ttl.unsigned_abs()))
+            }
             Call::LeaseGet(name) => self.spawn(leases.get(client, name)),
             Call::LeaseRevoke(name) => self.spawn(leases.revoke(client, name)),
             Call::KeepAlive(name) => {
@@ -198,7 +201,7 @@ impl Scenario {
                 self.spawn_change(async move { client.member_remove(id, force).await })
             }
             Call::MemberSize { voters, replace_after } => {
-                let replace_after = replace_after.map(Into::into);
+                let replace_after = replace_after.map(|span| span.unsigned_abs());
                 self.spawn_change(async move { client.set_sizing(voters, replace_after).await })
             }
             Call::TransferLeader(name) => {

@@ -2,11 +2,11 @@
 //! counter continues after a restart.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
-use portwarden_util::guard;
+use parking_lot::Mutex;
 
 use crate::world;
 
@@ -30,7 +30,8 @@ pub fn value(host: &str, name: &str) -> Option<f64> {
 }
 
 fn values(series: &Series, host: &str, name: &str) -> Vec<u64> {
-    guard(series)
+    series
+        .lock()
         .iter()
         .filter(|((owner, key), _)| owner == host && key.name() == name)
         .map(|(_, value)| value.load(Ordering::Relaxed))
@@ -39,7 +40,7 @@ fn values(series: &Series, host: &str, name: &str) -> Vec<u64> {
 
 fn register(series: &Series, key: &Key) -> Arc<AtomicU64> {
     let host = world::current_name().unwrap_or_default();
-    guard(series).entry((host, key.clone())).or_default().clone()
+    series.lock().entry((host, key.clone())).or_default().clone()
 }
 
 struct ByHost;

@@ -1,10 +1,9 @@
 //! The texts that a scenario prints, and the log lines of its nodes.
 
 use std::io;
-use std::sync::Mutex;
 
 use itertools::Itertools as _;
-use portwarden_util::guard;
+use parking_lot::Mutex;
 
 use crate::cluster::Cluster;
 use crate::{log, world};
@@ -35,7 +34,7 @@ impl io::Write for LogWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let line = String::from_utf8_lossy(bytes);
         eprint!("{line}");
-        guard(&LINES).push((world::current_name().unwrap_or_default(), line.into()));
+        LINES.lock().push((world::current_name().unwrap_or_default(), line.into()));
         Ok(bytes.len())
     }
 
@@ -46,7 +45,7 @@ impl io::Write for LogWriter {
 
 /// Counts the log lines of a host that contain this text.
 pub fn count_logged(host: &str, text: &str) -> usize {
-    guard(&LINES).iter().filter(|(name, line)| name == host && line.contains(text)).count()
+    LINES.lock().iter().filter(|(name, line)| name == host && line.contains(text)).count()
 }
 
 /// Hides the details that an unrelated edit could change. For example, "10.0.0.1:7701 is silent for
@@ -83,5 +82,5 @@ fn is_detail(before: &str, word: &str, after: &str) -> bool {
     if word.parse::<f64>().is_ok() {
         return COUNTERS.contains(&before) || UNITS.contains(&after);
     }
-    humantime::parse_duration(word).is_ok()
+    word.parse::<jiff::Span>().is_ok()
 }

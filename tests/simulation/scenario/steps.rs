@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use goldenscript::Context;
 use itertools::Itertools as _;
+use jiff::SignedDuration;
 use portwarden_runner::wire::spec;
 use portwarden_server::formation::Seeds;
 use portwarden_server::{ClusterStart, Lifecycle, Upkeep};
@@ -37,7 +38,7 @@ pub enum Setup {
         expect: bool,
         /// This and the following arguments are the flags of `serve`.
         #[arg(key)]
-        replace_after: Option<humantime::Duration>,
+        replace_after: Option<SignedDuration>,
         #[arg(key)]
         snapshot_every: Option<u64>,
         #[arg(key)]
@@ -65,7 +66,7 @@ pub enum Step {
     Pause(Vec<String>),
     Resume(Vec<String>),
     /// Lets this much time pass, in which the node runs only for short moments.
-    Starve(String, humantime::Duration),
+    Starve(String, SignedDuration),
 
     /// Cuts the links between these nodes and all other nodes. Clients still reach both sides.
     Partition(Vec<String>),
@@ -79,7 +80,7 @@ pub enum Step {
     /// Lets every sync hang, also after a restart.
     HangDisk(String),
     /// Lets every sync take this long.
-    SlowDisk(String, humantime::Duration),
+    SlowDisk(String, SignedDuration),
     HealDisk(String),
     /// Leaves less free space than `--low-space` on these disks.
     LowDisk(Vec<String>),
@@ -118,7 +119,7 @@ pub enum Step {
     LogEntries(String, #[arg(key = "max")] u64),
 
     /// Lets this much time pass.
-    Wait(humantime::Duration),
+    Wait(SignedDuration),
     /// Waits until a majority follows a leader, and prints whether there was an election since the
     /// last such step. After a partition, first `wait` until the election has begun.
     WaitForLeader,
@@ -130,13 +131,13 @@ pub enum Step {
     WaitForExit(
         String,
         #[arg(optional)] Vec<String>,
-        #[arg(key = "within")] Option<humantime::Duration>,
+        #[arg(key = "within")] Option<SignedDuration>,
     ),
     /// Gives a lasting name to the node that has a role now: `name second leader`.
     Name(String, String),
 
     /// Sets the timeout of the following calls, which is 10 s at first.
-    Timeout(humantime::Duration),
+    Timeout(SignedDuration),
     /// Waits for all calls in the background, and prints their results.
     Collect,
     /// Starts clients that allocate all the time, see [`super::writers`]. The default is one.
@@ -200,7 +201,7 @@ impl Scenario {
             Step::StopBusy(name) => self.stop_busy(self.index(name)),
             Step::Pause(names) => self.set_paused(names, true),
             Step::Resume(names) => self.set_paused(names, false),
-            Step::Starve(name, span) => self.starve(name, **span),
+            Step::Starve(name, span) => self.starve(name, span.unsigned_abs()),
 
             Step::Partition(names) => self.partition(names),
             Step::Cut(name, others) => self.cut(self.slot(name).host, &self.hosts(others)),
@@ -208,7 +209,7 @@ impl Scenario {
             Step::HealNetwork => self.world.net.mend_all(),
 
             Step::HangDisk(name) => self.slot(name).disk.hang(),
-            Step::SlowDisk(name, delay) => self.slot(name).disk.set_latency(**delay),
+            Step::SlowDisk(name, delay) => self.slot(name).disk.set_latency(delay.unsigned_abs()),
             Step::HealDisk(name) => self.slot(name).disk.set_latency(SYNC_DELAY),
             Step::LowDisk(names) => names.iter().for_each(|name| self.slot(name).set_low(true)),
             Step::LoseDisk(name) => self.lose_disk(self.index(name)),
@@ -232,7 +233,7 @@ impl Scenario {
             Step::Metric(name, metric, min) => return self.show_metric(name, metric, *min),
             Step::LogEntries(name, max) => self.check_log_entries(name, *max)?,
 
-            Step::Wait(span) => self.run_for(**span),
+            Step::Wait(span) => self.run_for(span.unsigned_abs()),
             Step::WaitForLeader => return Ok(self.wait_for_leader().into()),
             Step::WaitForVoters(names) => self.wait_for_voters(names),
             Step::WaitForExit(name, parts, within) => {
@@ -242,7 +243,7 @@ impl Scenario {
                 self.names.insert(name.clone(), self.index(role));
             }
 
-            Step::Timeout(timeout) => self.timeout = **timeout,
+            Step::Timeout(timeout) => self.timeout = timeout.unsigned_abs(),
             Step::Collect => return Ok(self.collect()),
             Step::StartWriters(count) => self.start_writers(count.unwrap_or(1), context),
             Step::StopWriters => return self.stop_writers(),
@@ -440,11 +441,11 @@ impl Scenario {
         &mut self,
         name: &str,
         parts: &[String],
-        within: Option<humantime::Duration>,
+        within: Option<SignedDuration>,
     ) -> Outcome {
         let (id, began) = (self.id(name), self.world.now());
         let why = self.wait_for("the exit", |this| this.exits.remove(&id));
-        if within.is_some_and(|limit| self.world.now() - began > *limit) {
+        if within.is_some_and(|limit| self.world.now() - began > limit.unsigned_abs()) {
             return Err(format!("{name} has exited too late: {why}"));
         }
         if !parts.iter().all(|part| why.contains(part)) {

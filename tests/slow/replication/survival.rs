@@ -7,7 +7,7 @@ use portwarden_runner::json::assert_unique;
 use portwarden_runner::load::under_load;
 use portwarden_runner::random::{number_from_env, seeded_random};
 use portwarden_runner::wait::wait_for;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 /// Kills random nodes at random moments under load, sometimes all of them at once.
 #[test]

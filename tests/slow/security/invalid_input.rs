@@ -18,7 +18,7 @@ use portwarden_runner::wire::{
 };
 use prost::Message as _;
 use prost::bytes::{BufMut as _, Bytes};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;

@@ -18,7 +18,7 @@ use portwarden_runner::random::number_from_env;
 use portwarden_runner::wait::wait_for;
 use portwarden_storage::FATAL_EXIT;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// The default number of rounds.
 const ROUNDS: u64 = 12;

@@ -12,7 +12,7 @@ use portwarden_runner::random::number_from_env;
 use portwarden_storage::codec::{Ballot, Position};
 use portwarden_storage::{LogRecord, LogStore};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 const ROUNDS: u64 = 40;
 /// Time limit for opening a damaged log.

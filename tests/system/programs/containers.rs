@@ -4,7 +4,7 @@
 use std::os::fd::OwnedFd;
 use std::process::Command;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
 use portwarden_runner::cli::binary;
 use portwarden_runner::cluster::Cluster;

@@ -6,8 +6,9 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
 use std::ptr::{null, null_mut};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use portwarden_runner::cli::binary;
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::spawned::{is_running, send};
@@ -60,10 +61,7 @@ impl Terminal {
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(length @ 1..) = reader.read(&mut buffer) {
-                shown
-                    .lock()
-                    .expect("no panic")
-                    .push_str(&String::from_utf8_lossy(&buffer[..length]));
+                shown.lock().push_str(&String::from_utf8_lossy(&buffer[..length]));
             }
         });
         let mut terminal = Terminal { shell, master: copy(&master), output };
@@ -83,7 +81,7 @@ impl Terminal {
     /// Waits for a text, and returns the output before it.
     fn expect(&self, text: &str) -> String {
         wait_for(&format!("the terminal to show {text:?}"), || {
-            let mut output = self.output.lock().expect("no panic");
+            let mut output = self.output.lock();
             let (before, after) = output.split_once(text)?;
             let before = before.to_string();
             *output = after.to_string();

@@ -3,8 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use portwarden_proto::{methods, v1};
-use portwarden_util::guard;
-use rand::RngCore as _;
+use rand::Rng as _;
 use scopeguard::ScopeGuard;
 use tokio::time::Instant;
 
@@ -20,7 +19,7 @@ impl Client {
     /// Returns a new random uid, which identifies one attempt to start an instance.
     pub fn new_uid(&self) -> String {
         let mut bytes = [0; 16];
-        guard(&self.shared.rng).fill_bytes(&mut bytes);
+        self.shared.rng.lock().fill_bytes(&mut bytes);
         uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()
     }
 

@@ -8,7 +8,6 @@
 use std::time::Duration;
 
 use portwarden_proto::v1;
-use portwarden_util::guard;
 use tokio::time::{sleep, timeout};
 
 use crate::{Client, ClientError, Result};
@@ -29,7 +28,7 @@ impl Client {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         for claim in claims {
             let (subject, id) = (subject(claim).to_owned(), v1::ClaimId::from(claim));
-            guard(&self.shared.withdrawals).entry(subject.clone()).or_default().push(id.clone());
+            self.shared.withdrawals.lock().entry(subject.clone()).or_default().push(id.clone());
             // The timeout of the abandoned call may be too short for any response.
             let client = self.with_timeout(WITHDRAWAL_TIMEOUT);
             runtime.spawn(async move {
@@ -49,7 +48,7 @@ impl Client {
     /// Completes the withdrawals whose grants would be in the way of these claims.
     pub(crate) async fn finish_withdrawals(&self, claims: &[v1::Claim]) -> Result<()> {
         for subject in claims.iter().map(subject) {
-            let pending = guard(&self.shared.withdrawals).get(subject).cloned();
+            let pending = self.shared.withdrawals.lock().get(subject).cloned();
             for id in pending.unwrap_or_default() {
                 Box::pin(self.try_withdraw(subject, &id)).await?;
             }
@@ -71,7 +70,7 @@ impl Client {
     }
 
     fn forget_withdrawal(&self, subject: &str, id: &v1::ClaimId) {
-        let mut withdrawals = guard(&self.shared.withdrawals);
+        let mut withdrawals = self.shared.withdrawals.lock();
         let Some(pending) = withdrawals.get_mut(subject) else { return };
         pending.retain(|other| other != id);
         if pending.is_empty() {

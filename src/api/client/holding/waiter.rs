@@ -363,10 +363,11 @@ impl Drop for Waiter {
 #[cfg(test)]
 mod tests {
     use std::future::pending;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     use futures::StreamExt as _;
     use futures::stream::FuturesUnordered;
+    use parking_lot::Mutex;
     use portwarden_grpc::testing::{TestNode, claim, request};
 
     use super::*;
@@ -435,8 +436,7 @@ mod tests {
         let (mut waiter, place) = wait_for_a(&client, "b").await;
         let now = Arc::new(Mutex::new(Duration::ZERO));
         let clock = now.clone();
-        waiter.keeper =
-            Keeper::start_with(client.clone(), Arc::new(move || *clock.lock().unwrap()));
+        waiter.keeper = Keeper::start_with(client.clone(), Arc::new(move || *clock.lock()));
         client.force_release("a", "test").await.unwrap();
 
         let gate = proxy.grants.lock().await;
@@ -444,7 +444,7 @@ mod tests {
             proxy.grant_arrived.notified().await;
             client.force_release("b", "test").await.unwrap();
             client.lease_revoke(place.lease).await.unwrap();
-            *now.lock().unwrap() += WAITING_LEASE_TTL;
+            *now.lock() += WAITING_LEASE_TTL;
             drop(gate);
         };
         let (granted, ()) = tokio::join!(waiter.granted(), suspend);

@@ -7,11 +7,10 @@
 //! The client moves to an unrelated cluster only if its own is gone: see [`super::switch`].
 
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use parking_lot::Mutex;
 use portwarden_proto::{CLUSTER_HEADER, error_keys as keys};
-use portwarden_util::guard;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic_types::StatusExt as _;
@@ -43,23 +42,23 @@ impl Affinity {
 
     /// The cluster of this client, with its last known members.
     pub fn own(&self) -> Option<Members> {
-        guard(&self.own).clone()
+        self.own.lock().clone()
     }
 
     /// Whether exactly one member advertises this address.
     pub fn is_member(&self, endpoint: &str) -> bool {
-        let own = guard(&self.own);
+        let own = self.own.lock();
         own.iter().flat_map(|own| &own.endpoints).filter(|member| *member == endpoint).count() == 1
     }
 
     pub fn set_own(&self, members: Members) {
-        *guard(&self.own) = Some(members);
+        *self.own.lock() = Some(members);
     }
 
     /// Records a member list. Returns false if it is from an unrelated cluster, which can respond
     /// to a request that was sent before the client had an id.
     pub fn accept(&self, members: &Members) -> bool {
-        let mut own = guard(&self.own);
+        let mut own = self.own.lock();
         let is_accepted =
             own.as_ref().is_none_or(|own| self.continues(&members.cluster_id, &own.cluster_id));
         if is_accepted {
@@ -76,7 +75,7 @@ impl Affinity {
 
     pub fn add_headers(&self, request: &mut MetadataMap) {
         self.replaced.add_header(request);
-        if let Some(own) = &*guard(&self.own)
+        if let Some(own) = &*self.own.lock()
             && let Ok(id) = own.cluster_id.parse()
         {
             request.insert(CLUSTER_HEADER, id);

@@ -10,11 +10,10 @@
 //! Calls and watches that use the old channel continue on it.
 
 use std::net::SocketAddr;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use portwarden_dialer::coalesce::channel_to;
 use portwarden_dialer::tls::ClientTls;
-use portwarden_util::guard;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
@@ -65,7 +64,7 @@ impl Connection {
         match self {
             Connection::Fixed(channel) => channel.clone(),
             Connection::Tcp { target, current } => {
-                let mut current = guard(current);
+                let mut current = current.lock();
                 if current.tls_version != target.tls_version() {
                     *current = target.open();
                 }
@@ -78,7 +77,7 @@ impl Connection {
     /// only one new connection.
     pub fn replace(&self, used_at: Instant) {
         let Connection::Tcp { target, current } = self else { return };
-        let mut current = guard(current);
+        let mut current = current.lock();
         if current.created_at <= used_at {
             *current = target.open();
         }

@@ -9,13 +9,14 @@
 //! run has saved, and the other addresses of a DNS name.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use portwarden_dialer::hosts::resolve;
 use portwarden_proto::v1::ListMembersResponse;
-use portwarden_util::{guard, spawn_blocking};
+use portwarden_util::spawn_blocking;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
@@ -76,12 +77,12 @@ impl NamedChannel {
 
     /// Records whether a request to this endpoint got a response.
     pub fn record(&self, has_answered: bool) {
-        *guard(&self.answered) = has_answered.then(Instant::now);
+        *self.answered.lock() = has_answered.then(Instant::now);
     }
 
     /// The time of the last response, unless a request has failed since then.
     pub fn answered(&self) -> Option<Instant> {
-        *guard(&self.answered)
+        *self.answered.lock()
     }
 }
 
@@ -91,7 +92,7 @@ pub(crate) type Connect = Box<dyn Fn(&str, Option<SocketAddr>) -> Result<Connect
 
 /// The endpoints in the order in which one call tries them. Those of a usual cluster need no heap
 /// allocation.
-pub(crate) type EndpointOrder = SmallVec<[Arc<NamedChannel>; 8]>;
+pub(crate) type EndpointOrder = SmallVec<Arc<NamedChannel>, 8>;
 
 pub(crate) struct Endpoints {
     configured: Vec<Arc<NamedChannel>>,
@@ -166,7 +167,7 @@ impl Endpoints {
 
     /// All endpoints, starting with the one that last answered.
     pub fn endpoints(&self) -> EndpointOrder {
-        let current = guard(&self.current);
+        let current = self.current.lock();
         let mut endpoints = EndpointOrder::from(&*current.endpoints);
         match endpoints.iter().position(|endpoint| endpoint.name == current.preferred.name) {
             Some(first) => endpoints.rotate_left(first),
@@ -177,11 +178,11 @@ impl Endpoints {
     }
 
     pub fn preferred(&self) -> String {
-        guard(&self.current).preferred.name.clone()
+        self.current.lock().preferred.name.clone()
     }
 
     pub fn prefer(&self, endpoint: &Arc<NamedChannel>) {
-        guard(&self.current).preferred.clone_from(endpoint);
+        self.current.lock().preferred.clone_from(endpoint);
     }
 
     /// Returns true if the client can switch to another endpoint: several are configured, or it can
@@ -198,7 +199,7 @@ impl Endpoints {
     /// Returns true if the member list is due for a refresh. Only one caller per interval gets
     /// true, and that caller must request the list.
     pub fn is_due(&self) -> bool {
-        let mut current = guard(&self.current);
+        let mut current = self.current.lock();
         let uses_members = self.connect.is_some() && !self.is_socket();
         let due = uses_members && current.refreshed.elapsed() >= self.refresh_members_every;
         if due {
@@ -230,7 +231,7 @@ impl Endpoints {
     /// Puts the members into the list, and saves them. Endpoints that remain keep their
     /// connections.
     fn update_list(&self, from: &Arc<NamedChannel>, members: Members) {
-        let mut current = guard(&self.current);
+        let mut current = self.current.lock();
         if members.endpoints.is_empty() || members == current.members {
             return;
         }

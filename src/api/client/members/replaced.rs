@@ -10,11 +10,10 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use itertools::Itertools as _;
+use parking_lot::Mutex;
 use portwarden_proto::{REPLACED_HEADER, error_keys as keys};
-use portwarden_util::guard;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic_types::StatusExt as _;
@@ -50,17 +49,17 @@ impl ReplacedClusters {
     }
 
     pub fn ids(&self) -> Vec<Uuid> {
-        guard(&self.ids).clone()
+        self.ids.lock().clone()
     }
 
     pub fn contains(&self, id: &str) -> bool {
-        id.parse().is_ok_and(|id| guard(&self.ids).contains(&id))
+        id.parse().is_ok_and(|id| self.ids.lock().contains(&id))
     }
 
     /// Adds clusters, of which the newest comes first. It blocks until a new one is on disk,
     /// because the caller may use a grant of the successor and then crash.
     pub fn extend(&self, replaced: Vec<Uuid>) {
-        let mut ids = guard(&self.ids);
+        let mut ids = self.ids.lock();
         for id in replaced.into_iter().take(REPLACED_MAX).rev() {
             if ids.contains(&id) {
                 continue;
@@ -86,7 +85,7 @@ impl ReplacedClusters {
     }
 
     pub fn add_header(&self, request: &mut MetadataMap) {
-        let list = guard(&self.ids).iter().join(",");
+        let list = self.ids.lock().iter().join(",");
         if !list.is_empty() {
             request.insert(REPLACED_HEADER, list.parse().expect("UUIDs are ASCII"));
         }

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use itertools::Itertools as _;
-use uuid::Uuid;
+use portwarden_util::{Publish, write_file};
 
 /// Maximum number of files in the directory. A new file replaces the oldest one.
 const FILES_MAX: usize = 100;
@@ -74,11 +74,8 @@ impl SavedMembers {
         if !path.exists() {
             self.remove_oldest()?;
         }
-        let new = self.dir.join(format!("{}.{EXTENSION}", Uuid::new_v4()));
-        let written = fs::write(&new, text.map(|line| format!("{line}\n")).collect::<String>());
-        written.and_then(|()| fs::rename(&new, path)).inspect_err(|_| {
-            let _ = fs::remove_file(&new); // the first error counts
-        })
+        let text: String = text.map(|line| format!("{line}\n")).collect();
+        write_file(&path, &text, 0o666, Publish::ReplaceUnsynced)
     }
 
     /// Makes room for one more file.

@@ -108,7 +108,7 @@ async fn silent_address() -> String {
 /// off from the other nodes.
 async fn cut_off_node() -> (Arc<Proxy>, String) {
     let (proxy, address) = proxied().await;
-    *proxy.delay.lock().unwrap() = PATIENT;
+    *proxy.delay.lock() = PATIENT;
     (proxy, address)
 }
 
@@ -202,7 +202,7 @@ async fn node_that_is_cut_off_leaves_time_for_others() {
 async fn overloaded_node_is_replaced_by_another() {
     let ((full, first), (_, second)) = (proxied().await, node().await);
     let overloaded = || CallError::Overloaded { retry_after: Duration::from_millis(1) };
-    full.failures.lock().unwrap().extend(std::iter::repeat_with(overloaded).take(1_000));
+    full.failures.lock().extend(std::iter::repeat_with(overloaded).take(1_000));
     let client = client(&[&first, &second]);
     client.get("a", None).await.unwrap();
     assert_eq!(client.last_endpoint(), second);
@@ -212,7 +212,7 @@ async fn overloaded_node_is_replaced_by_another() {
 async fn node_that_quotes_a_refused_connection_is_not_unreachable() {
     let (proxy, address) = proxied().await;
     let quote = CallError::NotReady("node 2 at 10.0.0.2:7602: connection refused".into());
-    proxy.failures.lock().unwrap().push_back(quote);
+    proxy.failures.lock().push_back(quote);
     patient(&address).failing_fast().get("a", None).await.unwrap();
 }
 
@@ -222,14 +222,14 @@ async fn added_members_are_found() {
     let (_, stays) = node().await;
     let (proxy, goes) = proxied().await;
     let cluster_id = patient(&stays).status().await.unwrap().cluster_id;
-    *proxy.members.lock().unwrap() = members(&cluster_id, &[goes.clone(), stays.clone()]);
+    *proxy.members.lock() = members(&cluster_id, &[goes.clone(), stays.clone()]);
     let options = Options { refresh_members_every: Duration::ZERO, ..options() };
     let client = Client::connect(vec![goes.clone()], options).unwrap();
     client.get("a", None).await.unwrap();
     while client.endpoints().len() < 2 {
         tokio::task::yield_now().await;
     }
-    proxy.failures.lock().unwrap().extend(vec![CallError::NotReady("removed".into()); 9]);
+    proxy.failures.lock().extend(vec![CallError::NotReady("removed".into()); 9]);
     client.get("a", None).await.unwrap();
     assert_eq!(client.last_endpoint(), stays);
 }
@@ -241,7 +241,7 @@ async fn two_members(cluster_id: &str) -> ([String; 2], oneshot::Sender<()>) {
     let (stop, stopped) = oneshot::channel();
     let first = proxy.listen(async move { drop(stopped.await) }).await;
     let both = [first, proxy.listen(pending()).await];
-    *proxy.members.lock().unwrap() = members(cluster_id, &both);
+    *proxy.members.lock() = members(cluster_id, &both);
     (both, stop)
 }
 
@@ -375,13 +375,13 @@ async fn non_idempotent_call_is_not_retried() {
     let client = client(&[&cut_off, &address]);
     let error = client.force_release("a", "").await.unwrap_err();
     assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error}");
-    assert_eq!(*proxy.writes.lock().unwrap(), 0);
+    assert_eq!(*proxy.writes.lock(), 0);
 }
 
 #[tokio::test]
 async fn non_idempotent_call_gets_the_whole_timeout() {
     let (proxy, address) = proxied().await;
-    *proxy.delay.lock().unwrap() = 2 * options().attempt_timeout;
+    *proxy.delay.lock() = 2 * options().attempt_timeout;
     assert!(client(&[&address]).force_release("a", "").await.unwrap().released);
 }
 
@@ -449,7 +449,7 @@ async fn wrong_version_of_a_repeat_is_not_final() {
 #[tokio::test]
 async fn client_waits_for_an_overloaded_or_starting_node() {
     let (proxy, address) = proxied().await;
-    *proxy.failures.lock().unwrap() = [
+    *proxy.failures.lock() = [
         CallError::Overloaded { retry_after: Duration::from_millis(20) },
         CallError::NotReady("starting".into()),
         CallError::Expired,
@@ -465,8 +465,8 @@ async fn overload_is_distinguished_from_an_unready_node() {
     let client = patient(&address).with_timeout(Duration::from_secs(2));
     for (then, expected) in [(asked.clone(), true), (CallError::NotReady("starting".into()), false)]
     {
-        *proxy.failures.lock().unwrap() = vec![then; 1000].into();
-        proxy.failures.lock().unwrap().push_front(asked.clone());
+        *proxy.failures.lock() = vec![then; 1000].into();
+        proxy.failures.lock().push_front(asked.clone());
         match client.get("a", None).await {
             Err(ClientError::Unavailable { overloaded, .. }) => assert_eq!(overloaded, expected),
             other => panic!("{other:?}"),
@@ -478,7 +478,7 @@ async fn overload_is_distinguished_from_an_unready_node() {
 async fn backup_waits_for_the_requested_pause() {
     let (proxy, address) = proxied().await;
     let retry_after = Duration::from_millis(600);
-    proxy.failures.lock().unwrap().push_back(CallError::Overloaded { retry_after });
+    proxy.failures.lock().push_back(CallError::Overloaded { retry_after });
     let began = Instant::now();
     client(&[&address]).backup(Default::default(), || Ok(Vec::new()), |_| ()).await.unwrap();
     assert!(began.elapsed() >= retry_after / 2, "{:?}", began.elapsed());
@@ -490,7 +490,7 @@ async fn no_attempt_starts_without_time_for_its_response() {
     let (proxy, address) = proxied().await;
     let client = patient(&address);
     let longer = CallError::Overloaded { retry_after: 2 * PATIENT };
-    *proxy.failures.lock().unwrap() = vec![longer].into();
+    *proxy.failures.lock() = vec![longer].into();
     let asked = timeout(PATIENT / 2, client.allocate(vec![claim("b")]));
     let refused = asked.await.unwrap().unwrap_err();
     assert!(matches!(refused, ClientError::Unavailable { overloaded: true, .. }), "{refused}");
@@ -501,7 +501,7 @@ async fn each_command_of_a_batch_has_its_own_result_and_retries() {
     let (proxy, address) = proxied().await;
     let client = patient(&address);
     let overloaded = CallError::Overloaded { retry_after: Duration::from_millis(100) };
-    *proxy.failures.lock().unwrap() = vec![overloaded; 50].into();
+    *proxy.failures.lock() = vec![overloaded; 50].into();
     let mut names: Vec<_> = (0..59).map(|i| format!("b{i}")).collect();
     names.push("not a name".into());
     let mut answers = join_all(names.iter().map(|name| client.allocate(vec![claim(name)]))).await;
@@ -509,7 +509,7 @@ async fn each_command_of_a_batch_has_its_own_result_and_retries() {
     for (answer, name) in answers.into_iter().zip(names) {
         assert_eq!(answer.unwrap().allocations[0].name, name);
     }
-    assert_eq!(*proxy.writes.lock().unwrap(), 110);
+    assert_eq!(*proxy.writes.lock(), 110);
 }
 
 /// The node would refuse an oversized request as a whole.
@@ -532,12 +532,12 @@ async fn command_in_a_batch_expires_with_its_caller() {
     let (proxy, address) = proxied().await;
     let client = patient(&address);
     client.get("a", None).await.unwrap();
-    *proxy.delay.lock().unwrap() = Duration::from_secs(4);
+    *proxy.delay.lock() = Duration::from_secs(4);
     let hasty = client.with_timeout(Duration::from_millis(500));
     let calls = [(&client, "b"), (&client, "c"), (&hasty, "d"), (&client, "e")];
     let answers = join_all(calls.map(|(client, name)| client.allocate(vec![claim(name)]))).await;
     assert!(matches!(answers[..], [Ok(_), Ok(_), Err(ClientError::OutcomeUnknown { .. }), Ok(_)]));
-    assert_eq!(*proxy.writes.lock().unwrap(), 3);
+    assert_eq!(*proxy.writes.lock(), 3);
 }
 
 #[tokio::test]
@@ -552,7 +552,7 @@ async fn command_that_is_cancelled_in_an_open_batch_is_not_sent() {
     let [alone, cancelled, shared] = calls;
     drop(cancelled);
     tokio::try_join!(alone, shared).unwrap();
-    assert_eq!(*proxy.writes.lock().unwrap(), 2);
+    assert_eq!(*proxy.writes.lock(), 2);
 }
 
 #[tokio::test]
@@ -561,12 +561,12 @@ async fn unknown_outcome_names_the_batch_that_carried_the_call() {
     let client = patient(&address);
     client.get("a", None).await.unwrap();
     // The retries are refused, because the name is taken.
-    proxy.failures.lock().unwrap().extend(vec![CallError::Unknown("it broke".into()); 3]);
+    proxy.failures.lock().extend(vec![CallError::Unknown("it broke".into()); 3]);
     let claims = ["1", "2", "3"].map(|uid| v1::Claim { uid: uid.into(), ..claim("a") });
 
     let answers = join_all(claims.map(|claim| client.allocate(vec![claim]))).await;
 
-    let batch_id = proxy.batch_id.lock().unwrap().clone().unwrap();
+    let batch_id = proxy.batch_id.lock().clone().unwrap();
     for batched in answers.into_iter().skip(1) {
         let error = batched.unwrap_err().to_string();
         assert!(error.contains(&format!("(request id {batch_id})")), "{error}");
@@ -578,11 +578,11 @@ async fn commands_of_a_denied_batch_are_sent_alone() {
     let (proxy, address) = proxied().await;
     let client = patient(&address);
     client.get("a", None).await.unwrap();
-    *proxy.batch_denials.lock().unwrap() = 2;
+    *proxy.batch_denials.lock() = 2;
     for _ in 0..2 {
         assert!(join_all((0..8).map(|_| client.get("a", None))).await.iter().all(Result::is_ok));
     }
-    assert_eq!(*proxy.batch_denials.lock().unwrap(), 1, "the client tries only one batch");
+    assert_eq!(*proxy.batch_denials.lock(), 1, "the client tries only one batch");
 }
 
 /// Each task waits for its answer before it sends the next command.
@@ -598,7 +598,7 @@ async fn concurrent_callers_share_requests() {
     };
     let all: JoinSet<()> = (0..32).map(|_| ask(client.clone())).collect();
     timeout(Duration::from_secs(20), all.join_all()).await.unwrap();
-    let requests = *proxy.reads.lock().unwrap();
+    let requests = *proxy.reads.lock();
     assert!((20..32 * 20 / 2).contains(&requests), "{requests}");
 }
 
@@ -820,14 +820,14 @@ async fn uncertain_confirmation_stays_unknown() {
     let held = allocate_with_agent(&client).await;
     let moved = client.attach("b", held.token, 0, 0).await.unwrap().allocation.unwrap();
     miss_deadline(&proxy.node(), &moved).await;
-    let reads = *proxy.reads.lock().unwrap();
-    proxy.failures.lock().unwrap().push_back(CallError::Unknown("lost".into()));
+    let reads = *proxy.reads.lock();
+    proxy.failures.lock().push_back(CallError::Unknown("lost".into()));
     let once_seen = async {
-        while *proxy.reads.lock().unwrap() == reads {
+        while *proxy.reads.lock() == reads {
             yield_now().await;
         }
         let not_served = vec![CallError::NotReady("starting".into()); 1000];
-        proxy.failures.lock().unwrap().extend(not_served);
+        proxy.failures.lock().extend(not_served);
     };
     let both = join(client.confirm(&held), once_seen);
     let (confirmed, ()) = timeout(Duration::from_secs(20), both).await.unwrap();

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::future::ready;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Request, State};
@@ -11,6 +11,7 @@ use axum::response::IntoResponse;
 use axum::serve::ListenerExt as _;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
 use portwarden_grpc::testing::{TestNode, status_of};
 use portwarden_proto::methods::{self, MethodInfo};
 use portwarden_proto::{BytesCodec, v1};
@@ -82,13 +83,13 @@ impl Proxy {
     }
 
     pub fn node(&self) -> TestNode {
-        self.upstream.lock().unwrap().0.clone()
+        self.upstream.lock().0.clone()
     }
 
     /// Relays later requests to another node, and ends the watches of the previous one.
     pub async fn switch_to(&self, node: TestNode) {
         let upstream = connect(node).await;
-        let (previous, _) = std::mem::replace(&mut *self.upstream.lock().unwrap(), upstream);
+        let (previous, _) = std::mem::replace(&mut *self.upstream.lock(), upstream);
         previous.node.hub().end_all(WatchEnd::Gap);
     }
 
@@ -107,10 +108,10 @@ impl Proxy {
 
     async fn relay(&self, method: MethodInfo, request: Bytes) -> Result<Responses, Status> {
         if method == methods::MEMBERS.info {
-            return Ok(once(&*self.members.lock().unwrap()));
+            return Ok(once(&*self.members.lock()));
         }
 
-        let delay = *self.delay.lock().unwrap();
+        let delay = *self.delay.lock();
         if !delay.is_zero() {
             sleep(delay).await;
         }
@@ -118,7 +119,7 @@ impl Proxy {
             return self.relay_batch(v1::BatchRequest::decode(request).unwrap()).await;
         }
 
-        *self.reads.lock().unwrap() += usize::from(!method.writes());
+        *self.reads.lock() += usize::from(!method.writes());
         if let Some(status) = self.next_failure(method) {
             return Err(status);
         }
@@ -131,7 +132,7 @@ impl Proxy {
             drop(self.grants.lock().await);
         }
         if method.writes()
-            && let left @ 1.. = &mut *self.lost_responses.lock().unwrap()
+            && let left @ 1.. = &mut *self.lost_responses.lock()
         {
             *left -= 1;
             return Ok(stream::pending().boxed());
@@ -142,14 +143,14 @@ impl Proxy {
     /// Forwards the commands that do not fail, and merges their results with the errors of the
     /// others.
     async fn relay_batch(&self, mut batch: v1::BatchRequest) -> Result<Responses, Status> {
-        if let left @ 1.. = &mut *self.batch_denials.lock().unwrap() {
+        if let left @ 1.. = &mut *self.batch_denials.lock() {
             *left -= 1;
             return Err(Status::permission_denied("a reader cannot send batches"));
         }
 
         let method_of = |command: &v1::BatchCommand| command.command.as_ref().unwrap().method();
         let methods: Vec<_> = batch.commands.iter().map(method_of).collect();
-        *self.reads.lock().unwrap() += usize::from(methods.iter().any(|method| !method.writes()));
+        *self.reads.lock() += usize::from(methods.iter().any(|method| !method.writes()));
         let failures: Vec<_> =
             methods.into_iter().map(|method| self.next_failure(method)).collect();
         let mut fails = failures.iter().map(Option::is_some);
@@ -170,12 +171,12 @@ impl Proxy {
 
     /// Counts a write, and returns the next error.
     fn next_failure(&self, method: MethodInfo) -> Option<Status> {
-        *self.writes.lock().unwrap() += usize::from(method.writes());
-        self.failures.lock().unwrap().pop_front().map(status_of)
+        *self.writes.lock() += usize::from(method.writes());
+        self.failures.lock().pop_front().map(status_of)
     }
 
     async fn forward(&self, method: MethodInfo, request: Bytes) -> Result<Responses, Status> {
-        let mut grpc = tonic::client::Grpc::new(self.upstream.lock().unwrap().1.clone());
+        let mut grpc = tonic::client::Grpc::new(self.upstream.lock().1.clone());
         grpc.ready().await.unwrap();
         let (request, path) =
             (tonic::Request::new(request), PathAndQuery::from_static(method.path));
@@ -192,7 +193,7 @@ async fn respond(State(proxy): State<Arc<Proxy>>, request: Request) -> impl Into
     let method = *methods::ALL.iter().find(|method| method.path == request.uri().path()).unwrap();
     if method == methods::BATCH.info {
         let id = request.headers()["x-request-id"].to_str().unwrap();
-        proxy.batch_id.lock().unwrap().get_or_insert_with(|| id.into());
+        proxy.batch_id.lock().get_or_insert_with(|| id.into());
     }
 
     let relay = service_fn(move |request: tonic::Request<Bytes>| {

@@ -5,9 +5,9 @@ use crate::{Claim, Ending, Keeper, Ports, Progress, Readiness, Reason, WaitError
 
 /// Drops a call after the node has granted it.
 async fn cancel_after_grant(proxy: &Proxy, client: &Client, claim: Claim) {
-    *proxy.lost_responses.lock().unwrap() = 1;
+    *proxy.lost_responses.lock() = 1;
     let granted = async {
-        while *proxy.lost_responses.lock().unwrap() > 0 {
+        while *proxy.lost_responses.lock() > 0 {
             yield_now().await;
         }
     };
@@ -58,7 +58,7 @@ async fn lost_response_keeps_the_winner_and_fences_the_loser() {
     let options = Options { timeout: PATIENT, ..Options::default() };
     let client = Client::connect(vec![address], options).unwrap();
     let ensure = async |uid: &str, lost_responses| {
-        *proxy.lost_responses.lock().unwrap() = lost_responses;
+        *proxy.lost_responses.lock() = lost_responses;
         let claims = vec![Claim::new("web").port("http").uid(uid).into()];
         let request = v1::AllocateRequest { claims, ..Default::default() };
         client.ensure_with_own_uid(request, false).await

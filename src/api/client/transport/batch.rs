@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use portwarden_proto::batch::{BATCH_COMMANDS_MAX, Size};
 use portwarden_proto::{methods, v1};
-use portwarden_util::guard;
 use prost::Message;
 use prost::bytes::{Buf as _, Bytes};
 use tokio::sync::{mpsc, oneshot};
@@ -135,7 +134,7 @@ fn join(
     request_id: RequestId,
     time_limit: Duration,
 ) -> RequestId {
-    let mut open = guard(&endpoint.batches.open);
+    let mut open = endpoint.batches.open.lock();
     if let Some(batch) = open.as_mut().filter(|batch| batch.accepts(size, time_limit)) {
         batch.size = batch.size.plus(size);
         match batch.members.send(member) {

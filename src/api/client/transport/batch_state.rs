@@ -1,9 +1,10 @@
 //! The state that [`super::batch`] keeps for each endpoint.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_proto::batch::Size;
 use prost::bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc, oneshot};

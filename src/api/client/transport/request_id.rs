@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 /// The id of a call, which its retries keep. A call that joins a batch takes the id of the batch.
@@ -32,7 +32,7 @@ pub(crate) struct RequestIds(AtomicU64);
 
 impl RequestIds {
     pub fn new(seed: Option<u64>) -> RequestIds {
-        let mut rng = seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64);
+        let mut rng = seed.map_or_else(rand::make_rng, StdRng::seed_from_u64);
         RequestIds(AtomicU64::new(rng.next_u64()))
     }
 

@@ -11,7 +11,6 @@
 //! a time.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::future::ready;
 use std::mem::replace;
 
@@ -69,7 +68,7 @@ pub async fn watch(
     // are missing.
     let mut has_ended = false;
     let events = events.take_while(move |events| ready(!replace(&mut has_ended, events.is_err())));
-    let events = events.map(|events| Ok::<_, Infallible>(events.unwrap_or_else(end)));
+    let events = events.map(|events| Ok::<_, !>(events.unwrap_or_else(end)));
 
     let headers = [
         (CONTENT_TYPE, "text/event-stream"),

@@ -23,9 +23,10 @@
 //! 3. Her client retries, and the leader proposes the claim. It would refuse the same request from
 //!    bob.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_identity::{Principal, Role};
 use portwarden_listener::connections::Caller;
 use portwarden_proto::v1;
@@ -33,7 +34,6 @@ use portwarden_table::{
     self as table, Actor, Claim, Command, GpuChoice, GpuShare, Millis, Origin, Outcome, Placement,
     Port, PortRequest, Ports, Refusal, State, WorkerName,
 };
-use portwarden_util::guard;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -70,7 +70,7 @@ impl Inquiries {
         caller: &Arc<str>,
         inquiry: v1::Inquiry,
     ) -> Option<v1::Finding> {
-        let (mut all, now) = (guard(&self.0), Instant::now());
+        let (mut all, now) = (self.0.lock(), Instant::now());
         all.retain(|open| open.expires_at > now);
 
         let is_same = |open: &OpenInquiry| {
@@ -93,7 +93,7 @@ impl Inquiries {
 
     /// Stores the findings in a report of a worker's agent, and returns its next inquiries.
     pub fn exchange(&self, worker: &WorkerName, findings: &[v1::Finding]) -> Vec<v1::Inquiry> {
-        let (mut all, now) = (guard(&self.0), Instant::now());
+        let (mut all, now) = (self.0.lock(), Instant::now());
         all.retain(|open| open.expires_at > now);
 
         let mut unanswered = Vec::new();
@@ -341,7 +341,7 @@ mod tests {
                 inquiries.ask(&worker, &caller.to_string().into(), inquiry);
             }
             let expected = INQUIRIES_MAX.min((caller + 1) * CALLER_INQUIRIES_MAX);
-            assert_eq!(guard(&inquiries.0).len(), expected);
+            assert_eq!(inquiries.0.lock().len(), expected);
         }
         assert_eq!(inquiries.exchange(&worker, &[]).len(), FINDINGS_MAX);
         tokio::time::advance(INQUIRY_TTL).await;

@@ -5,13 +5,12 @@
 //! again after a few seconds, which is before its planner stops any server.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_planner::Checks;
 use portwarden_proto::{methods, v1};
 use portwarden_table::{InstanceName, Refusal};
-use portwarden_util::guard;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -77,11 +76,11 @@ struct Reports {
 
 impl CheckReports {
     pub(super) fn of(&self, name: &InstanceName) -> Option<Checks> {
-        guard(&self.0).by_name.get(name).copied()
+        self.0.lock().by_name.get(name).copied()
     }
 
     fn record(&self, name: &InstanceName, checks: Checks, exists: impl Fn(&InstanceName) -> bool) {
-        let (mut reports, now) = (guard(&self.0), Instant::now());
+        let (mut reports, now) = (self.0.lock(), Instant::now());
         if reports.last_pruned.is_none_or(|last| now >= last + PRUNE_INTERVAL) {
             reports.last_pruned = Some(now);
             reports.by_name.retain(|name, _| exists(name));

@@ -16,14 +16,15 @@
 
 use std::collections::VecDeque;
 use std::mem;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use parking_lot::Mutex;
 use portwarden_listener::caps::ACCOUNT_VIEWS_MAX;
 use portwarden_server::NodeId;
 use portwarden_table::{Invalid, Revision, State};
-use portwarden_util::{BackgroundDrop, guard};
+use portwarden_util::BackgroundDrop;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -53,7 +54,7 @@ pub struct Views(Arc<Mutex<Cache>>);
 impl Views {
     /// Returns the view of the earlier pages of a listing, or the status `PAGE_EXPIRED`.
     pub fn resume(&self, revision: Revision, context: &Context) -> Result<State, Status> {
-        guard(&self.0).find(revision, caller_name(context)).ok_or_else(errors::page_expired)
+        self.0.lock().find(revision, caller_name(context)).ok_or_else(errors::page_expired)
     }
 
     /// Returns the token for the next page, and caches the view for it. `from` is the token of this
@@ -72,15 +73,15 @@ impl Views {
         let caller = caller_name(context);
         let Some(after) = after else {
             if let Some(token) = from {
-                guard(&self.0).end(token.revision, caller);
+                self.0.lock().end(token.revision, caller);
             }
             return String::new();
         };
 
-        if guard(&self.0).keep(view, caller, context.caller.is_account()) {
+        if self.0.lock().keep(view, caller, context.caller.is_account()) {
             let cache = Arc::downgrade(&self.0);
             tokio::spawn(async move {
-                while cache.upgrade().is_some_and(|cache| guard(&cache).expire()) {
+                while cache.upgrade().is_some_and(|cache| cache.lock().expire()) {
                     sleep(VIEW_EXPIRY_INTERVAL).await;
                 }
             });
@@ -91,7 +92,7 @@ impl Views {
 
     #[cfg(test)]
     pub fn count(&self) -> usize {
-        guard(&self.0).cached.len()
+        self.0.lock().cached.len()
     }
 }
 

@@ -2,11 +2,11 @@
 //! result.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_table::{Request, Revision, State};
-use portwarden_util::guard;
 use tokio::time::Instant;
 
 /// The waiting requests of one revision, in their expected order.
@@ -40,7 +40,7 @@ impl OrderCache {
     /// Returns the order of the queue in `view`, or one that is younger than `ttl`. It blocks while
     /// it sorts.
     pub fn get(&self, view: &State, ttl: Duration) -> Arc<Order> {
-        let mut cached = guard(&self.0);
+        let mut cached = self.0.lock();
         cached.take_if(|order| order.revision != view.revision && order.sorted_at.elapsed() >= ttl);
         cached.get_or_insert_with(|| Order::of(view)).clone()
     }

@@ -6,13 +6,13 @@
 //! Observers read only the summary of each service's last call, which needs no turn.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_planner::{Call, Memory, ServiceId, Summary};
 use portwarden_server::{CallError, Deadline, Node, RETRY_AFTER};
 use portwarden_table::Leader;
-use portwarden_util::guard;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -119,22 +119,22 @@ impl ServiceTurns {
         call: &Call,
         deadline: Deadline,
     ) -> Result<ServiceTurn, CallError> {
-        let state = guard(&self.registry).find_or_add(term, call, self.desired_state_ttl)?;
+        let state = self.registry.lock().find_or_add(term, call, self.desired_state_ttl)?;
         timeout_at(deadline, state.lock_owned()).await.map_err(|_| CallError::Expired)
     }
 
     pub(super) fn last_summary(&self, term: Leader, call: &Call) -> Option<Arc<Summary>> {
-        guard(&self.registry).entry_of(term, call)?.summary.clone()
+        self.registry.lock().entry_of(term, call)?.summary.clone()
     }
 
     pub(super) fn record_summary(&self, term: Leader, call: &Call, summary: Summary) {
-        if let Some(entry) = guard(&self.registry).entry_of(term, call) {
+        if let Some(entry) = self.registry.lock().entry_of(term, call) {
             entry.summary = Some(Arc::new(summary));
         }
     }
 
     pub(super) fn last_calls(&self, term: Leader) -> Result<LastCalls, CallError> {
-        let mut registry = guard(&self.registry);
+        let mut registry = self.registry.lock();
         let now = Instant::now();
         let reachable_for = now - registry.enter(term, now)?;
 
@@ -155,8 +155,8 @@ impl ServiceTurns {
     pub(crate) async fn follow_leadership(&self, node: &Node) {
         loop {
             match node.leads().filter(|_| node.is_ready()) {
-                Some(term) => drop(guard(&self.registry).enter(term, Instant::now())),
-                None => guard(&self.registry).reachable_since = None,
+                Some(term) => drop(self.registry.lock().enter(term, Instant::now())),
+                None => self.registry.lock().reachable_since = None,
             }
             sleep(LEADERSHIP_CHECK_INTERVAL).await;
         }

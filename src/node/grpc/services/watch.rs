@@ -6,7 +6,6 @@
 //! message. If a node cannot do this for [`PROOF_TIMEOUT`], it ends its watches, and each client
 //! continues at another node after the last revision that it received.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -225,7 +224,7 @@ impl Watcher {
     }
 
     /// Sends events and progress messages until the watch must end, and returns the reason.
-    async fn follow(&mut self) -> Result<Infallible, Status> {
+    async fn follow(&mut self) -> Result<!, Status> {
         self.send(self.progress()).await?;
         loop {
             match self.subscription.next().await {
@@ -465,8 +464,7 @@ pub(crate) async fn serve(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
+    use parking_lot::Mutex;
     use portwarden_server::CallError;
     use portwarden_table::Millis;
 
@@ -517,11 +515,11 @@ mod tests {
         node.node.hub().reached(table.revision).await;
         let mut watcher = node.node.hub().subscribe(Revision(table.revision.0 + 1), None).unwrap();
         let failures = Arc::new(Mutex::new(0..0));
-        let fail = |times| *failures.lock().unwrap() = 0..times;
+        let fail = |times| *failures.lock() = 0..times;
         let (api, failures) = (node.services.api, failures.clone());
         let proving = tokio::spawn(async move {
             let newest = |deadline| {
-                let (api, fails) = (api.clone(), failures.lock().unwrap().next().is_some());
+                let (api, fails) = (api.clone(), failures.lock().next().is_some());
                 async move {
                     if fails {
                         Err(errors::call(CallError::NotReady("no leader".into())))

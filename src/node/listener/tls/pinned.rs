@@ -11,6 +11,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use portwarden_dialer::tls::{provider, tls13};
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpStream;
@@ -54,7 +55,7 @@ pub async fn unverified_chain(
 
 /// Returns the SHA-256 of a certificate in hexadecimal digits.
 pub fn fingerprint(certificate: &CertificateDer<'_>) -> String {
-    format!("{:x}", Sha256::digest(certificate))
+    format!("{:02x}", Sha256::digest(certificate).iter().format(""))
 }
 
 /// Accepts every certificate.

@@ -12,16 +12,16 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use portwarden_dialer::error::{causes, nobody_listens};
 use portwarden_listener::tls::RefusedCertificate;
 use portwarden_proto::peer::connection_attempt::Outcome;
 use portwarden_proto::peer::peer_client::PeerClient as Rpc;
 use portwarden_proto::{ms, peer as proto};
-use portwarden_util::guard;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
@@ -69,7 +69,7 @@ impl Attempts {
         attempt: impl Future<Output = Result<(), Failure>>,
     ) -> Result<(), Failure> {
         let asked = Instant::now();
-        let last = guard(&self.0).entry(target).or_default().clone();
+        let last = self.0.lock().entry(target).or_default().clone();
         let mut last = last.lock().await;
         if let Some(result) = &last.result
             && last.began > Some(asked)
@@ -78,7 +78,7 @@ impl Attempts {
         }
 
         if let Some(began) = last.began {
-            let interval = ATTEMPT_INTERVAL * guard(&self.0).len() as u32;
+            let interval = ATTEMPT_INTERVAL * self.0.lock().len() as u32;
             sleep(interval.saturating_sub(began.elapsed())).await;
         }
         *last = LastAttempt { began: Some(Instant::now()), result: None };
@@ -92,7 +92,7 @@ impl PeerNetwork {
     /// Tries a new connection to each other member, for at most `limit`.
     pub async fn check_connections(&self, limit: Duration) -> proto::ConnectionCheck {
         let members = self.identities.other_members();
-        guard(&self.attempts.0).retain(|id, _| members.iter().any(|(member, _)| member == id));
+        self.attempts.0.lock().retain(|id, _| members.iter().any(|(member, _)| member == id));
 
         let attempts = members.into_iter().map(|(id, peer)| self.check_connection(id, peer, limit));
         let attempts = join_all(attempts).await;
@@ -117,7 +117,7 @@ impl PeerNetwork {
         };
 
         // The links cover the voters, and the replication of a leader also covers the learners.
-        let without_entries = guard(&self.failing).get(&target).map(|held| held.since.elapsed());
+        let without_entries = self.failing.lock().get(&target).map(|held| held.since.elapsed());
         let silent_for = self.links.silent_for(target).or(without_entries);
         proto::ConnectionAttempt {
             target,

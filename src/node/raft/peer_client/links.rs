@@ -5,10 +5,9 @@
 //! responses.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::time::Duration;
 
-use portwarden_util::guard;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::types::NodeId;
@@ -37,11 +36,11 @@ impl Links {
     /// Records the response to a check or to a forwarded call. An overloaded leader may respond to
     /// checks too late, and its other responses then show that the link works.
     pub(crate) fn record_response(&self, target: NodeId) {
-        guard(&self.0).remove(&target);
+        self.0.lock().remove(&target);
     }
 
     pub(crate) fn record_call_from(&self, sender: NodeId) {
-        if let Some(link) = guard(&self.0).get_mut(&sender) {
+        if let Some(link) = self.0.lock().get_mut(&sender) {
             let first_call = *link.first_call.get_or_insert(link.failed_checks);
             if link.failed_checks > first_call + 1 {
                 link.called_at = Some(Instant::now());
@@ -51,7 +50,7 @@ impl Links {
 
     /// Records the targets that have not responded in one round of checks.
     pub fn record_round(&self, silent: &BTreeSet<NodeId>) {
-        let mut links = guard(&self.0);
+        let mut links = self.0.lock();
         links.retain(|target, _| silent.contains(target));
         for target in silent {
             let new = FailingLink {
@@ -66,18 +65,18 @@ impl Links {
 
     /// The voters that this node cannot call, including those that are down.
     pub fn broken(&self) -> Vec<NodeId> {
-        let links = guard(&self.0);
+        let links = self.0.lock();
         let broken = links.iter().filter(|(_, link)| link.failed_checks >= CHECKS_UNTIL_BROKEN);
         broken.map(|(target, _)| *target).collect()
     }
 
     pub(super) fn silent_for(&self, target: NodeId) -> Option<Duration> {
-        guard(&self.0).get(&target).map(|link| link.since.elapsed())
+        self.0.lock().get(&target).map(|link| link.since.elapsed())
     }
 
     /// Whether a voter that does not respond still calls this node.
     pub(super) fn is_calling(&self, target: NodeId) -> bool {
-        let called_at = guard(&self.0).get(&target).and_then(|link| link.called_at);
+        let called_at = self.0.lock().get(&target).and_then(|link| link.called_at);
         called_at.is_some_and(|at| at.elapsed() < CALL_TTL)
     }
 }

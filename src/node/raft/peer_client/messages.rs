@@ -25,7 +25,6 @@ use portwarden_proto::peer::append_response::Result as AppendResult;
 use portwarden_proto::peer::peer_client::PeerClient as Rpc;
 use portwarden_proto::peer::transfer_response::Refusal;
 use portwarden_storage::{SnapshotFile, codec};
-use portwarden_util::guard;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -67,7 +66,7 @@ pub struct PeerClient {
 
 impl PeerClient {
     fn address(&self) -> String {
-        let relocated = guard(&self.network.relocated);
+        let relocated = self.network.relocated.lock();
         match relocated.get(&self.target) {
             Some((leader, to)) if self.network.identities.is_led_by(leader) => to.clone(),
             _ => self.member.peer.clone(),
@@ -210,7 +209,7 @@ impl PeerClient {
     /// Records the loss of the entries in flight, unless the peer is down or has refused them.
     fn note_broken_stream(&self, flow: &Flow, why: &Rejected) {
         if flow.has_entries_in_flight() && !matches!(why, Rejected::Unreachable(_)) {
-            guard(&self.network.losing_entries).insert(self.target);
+            self.network.losing_entries.lock().insert(self.target);
         }
     }
 }
@@ -405,7 +404,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         };
         let mut peer = self.rpc()?;
         let _transfer = self.network.transfers.begin(self.target);
-        guard(&self.network.losing_entries).remove(&self.target);
+        self.network.losing_entries.lock().remove(&self.target);
 
         let (parts, outgoing) = mpsc::channel(SNAPSHOT_CHUNKS_AHEAD);
         let progress = Arc::new(AtomicU64::new(0));

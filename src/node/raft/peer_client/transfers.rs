@@ -1,10 +1,9 @@
 //! The snapshots that this node is sending, as a sign of progress of their receivers.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
-use portwarden_util::guard;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::types::NodeId;
@@ -23,20 +22,20 @@ pub(super) struct Transfer<'a> {
 impl Transfers {
     pub fn begin(&self, target: NodeId) -> Transfer<'_> {
         let began = Instant::now();
-        guard(&self.0).insert(target, began);
+        self.0.lock().insert(target, began);
         Transfer { transfers: self, target, began }
     }
 
     /// Returns how long the transfer to a member has run, if there is one.
     pub fn age(&self, target: NodeId) -> Option<Duration> {
-        guard(&self.0).get(&target).map(Instant::elapsed)
+        self.0.lock().get(&target).map(Instant::elapsed)
     }
 }
 
 impl Drop for Transfer<'_> {
     fn drop(&mut self) {
         // The next transfer can begin before Raft has cancelled this one.
-        let mut transfers = guard(&self.transfers.0);
+        let mut transfers = self.transfers.0.lock();
         if transfers.get(&self.target) == Some(&self.began) {
             transfers.remove(&self.target);
         }

@@ -2,16 +2,15 @@
 //! sender is checked.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
 use portwarden_listener::connections::{Caller, ConnectInfo};
 use portwarden_proto::peer::peer_server::PeerServer;
 use portwarden_storage::{LogStore, SnapshotStore};
-use portwarden_util::guard;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
@@ -70,10 +69,10 @@ impl NamedService for PeerRoutes {
 
 impl Service<http::Request<Body>> for PeerRoutes {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<http::Response<Body>, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<http::Response<Body>, !>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 
@@ -138,7 +137,7 @@ impl CallerLimit {
         certificate: Option<Arc<str>>,
     ) -> Option<OwnedSemaphorePermit> {
         let new = || Arc::new(Semaphore::new(self.max));
-        let permits = guard(&self.permits).entry(certificate?).or_insert_with(new).clone();
+        let permits = self.permits.lock().entry(certificate?).or_insert_with(new).clone();
         permits.acquire_owned().await.ok()
     }
 }

@@ -24,7 +24,7 @@ use portwarden_listener::tls::{
     SigningError, TlsError, TlsFiles, id_in_file, is_valid_during, new_key, signing_request,
     unique_name,
 };
-use portwarden_util::write_file;
+use portwarden_util::{Publish, write_file};
 use rcgen::KeyPair;
 use tokio::time::sleep;
 use tracing::warn;
@@ -70,7 +70,7 @@ fn failed(file: &Path) -> impl FnOnce(io::Error) -> CredentialsError {
 }
 
 fn write(file: &Path, text: &str, mode: u32) -> Result<()> {
-    write_file(file, text, mode, true).map_err(failed(file))
+    write_file(file, text, mode, Publish::Replace).map_err(failed(file))
 }
 
 /// Returns the private key in a file. Creates the key first if there is none.

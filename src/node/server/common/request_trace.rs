@@ -8,10 +8,10 @@
 //! For example, a write is in `Commit` for 900 ms, and during the first 200 ms also in `Queue`. Its
 //! trace then has 200 ms for `Queue`, and 700 ms for `Commit`.
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use portwarden_util::guard;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 tokio::task_local! {
@@ -84,7 +84,7 @@ impl RequestTrace {
 
     /// Returns the time that the request has spent in a stage so far.
     pub fn time_in(&self, stage: Stage) -> Duration {
-        let mut times = guard(&self.times);
+        let mut times = self.times.lock();
         times.update();
         times.spent[stage as usize]
     }
@@ -108,7 +108,7 @@ pub fn record_unknown_outcome(why: &str) {
 pub fn enter(stage: Stage) -> Option<StageGuard> {
     let trace = CURRENT.try_with(Arc::clone).ok()?;
     {
-        let mut times = guard(&trace.times);
+        let mut times = trace.times.lock();
         times.update();
         times.guards[stage as usize] += 1;
     }
@@ -123,7 +123,7 @@ pub struct StageGuard {
 
 impl Drop for StageGuard {
     fn drop(&mut self) {
-        let mut times = guard(&self.trace.times);
+        let mut times = self.trace.times.lock();
         times.update();
         times.guards[self.stage as usize] -= 1;
     }

@@ -4,17 +4,18 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use metrics::{counter, gauge, histogram};
+use parking_lot::{Mutex, MutexGuard};
 use portwarden_proto::peer;
 use portwarden_raft::{ApplyObserver, CommandAt, NodeId};
 use portwarden_storage::exit_at_once;
 use portwarden_table::{
     Applied, Checkpoint, Command, Digest, Event, Origin, Revision, State, digest,
 };
-use portwarden_util::{BackgroundDrop, guard, spawn_blocking};
+use portwarden_util::{BackgroundDrop, spawn_blocking};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -149,7 +150,7 @@ impl Digests {
     }
 
     fn digests(&self) -> MutexGuard<'_, DigestQueue> {
-        guard(&self.0.digests)
+        self.0.digests.lock()
     }
 
     /// Computes a digest in the background, and then the next one if there is one.

@@ -1,10 +1,9 @@
 //! The findings about replaced clusters that are still running (decision 35).
 
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_raft::NodeId;
-use portwarden_util::guard;
 use tokio::time::Instant;
 
 use crate::common::problem::Problem;
@@ -22,20 +21,20 @@ pub(crate) struct Predecessors {
 
 impl Predecessors {
     pub fn set_alive(&self, alive: Vec<(String, String)>) {
-        *guard(&self.alive) = alive;
+        *self.alive.lock() = alive;
     }
 
     pub fn record_refusal(&self) {
-        *guard(&self.refused_at) = Some(Instant::now());
+        *self.refused_at.lock() = Some(Instant::now());
     }
 
     /// Describes each running node of a replaced cluster. That can be this node, which has the id
     /// `own`.
     pub fn problems(&self, own: NodeId) -> Vec<Problem> {
-        let alive = guard(&self.alive).clone().into_iter();
+        let alive = self.alive.lock().clone().into_iter();
         let mut problems: Vec<_> =
             alive.map(|(cluster, peer)| Problem::PredecessorRuns { cluster, peer }).collect();
-        if guard(&self.refused_at).is_some_and(|at| at.elapsed() < REFUSAL_TTL) {
+        if self.refused_at.lock().is_some_and(|at| at.elapsed() < REFUSAL_TTL) {
             problems.push(Problem::ReplacedBySuccessor { member: own });
         }
         problems

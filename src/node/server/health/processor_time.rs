@@ -13,14 +13,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fail::fail_point;
 use metrics::gauge;
+use parking_lot::Mutex;
 use portwarden_proto::{peer, v1};
 use portwarden_raft::NodeId;
-use portwarden_util::guard;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
@@ -97,7 +97,7 @@ impl ProcessorTime {
 
     /// Returns how much of the last `span` this node has run late.
     pub fn late_within(&self, span: Duration) -> Duration {
-        guard(&self.0.delays).within(span, Instant::now()).sum()
+        self.0.delays.lock().within(span, Instant::now()).sum()
     }
 
     /// Returns the members that lack processor time, which can include this node.
@@ -108,7 +108,7 @@ impl ProcessorTime {
     /// Describes each member that lacks processor time.
     pub(crate) fn problems(&self) -> BTreeMap<NodeId, v1::Problem> {
         let own = self.own_problem().map(|problem| (self.0.node, v1::Problem::from(problem)));
-        let mut reports = guard(&self.0.reports);
+        let mut reports = self.0.reports.lock();
         reports.retain(|_, (_, received_at)| received_at.elapsed() < REPORT_TTL);
         reports.iter().map(|(id, (problem, _))| (*id, problem.clone())).chain(own).collect()
     }
@@ -124,7 +124,7 @@ impl ProcessorTime {
     pub(crate) fn record(&self, member: NodeId, response: &peer::ProbeResponse) {
         let mut problems = response.local_problem_details.iter();
         let found = problems.find(|problem| problem.kind() == v1::problem::Kind::MemberLacksCpu);
-        let mut reports = guard(&self.0.reports);
+        let mut reports = self.0.reports.lock();
         match found {
             Some(problem) => reports.insert(member, (problem.clone(), Instant::now())),
             None => reports.remove(&member),
@@ -132,7 +132,7 @@ impl ProcessorTime {
     }
 
     fn late_percent(&self) -> u32 {
-        guard(&self.0.delays).late_percent(Instant::now())
+        self.0.delays.lock().late_percent(Instant::now())
     }
 
     /// Measures the delays while Raft runs.
@@ -140,7 +140,7 @@ impl ProcessorTime {
         let late_ratio = gauge!("portwarden_late_ratio", "node" => self.0.node.to_string());
         let mut warned_at: Option<Instant> = None;
         while replica.runs() {
-            let due_at = guard(&self.0.delays).tick(Instant::now());
+            let due_at = self.0.delays.lock().tick(Instant::now());
 
             let late_percent = self.late_percent();
             late_ratio.set(f64::from(late_percent) / 100.0);

@@ -20,17 +20,17 @@ mod writer;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use metrics::counter;
+use parking_lot::Mutex;
 use portwarden_history::{ClockStep, Error, Reader, Retention, Store};
 use portwarden_raft::ApplyObserver;
 use portwarden_storage::{HISTORY_FILE, panic_text};
 use portwarden_table::{Applied, Command, Event, Millis, Origin, Revision, State};
-use portwarden_util::guard;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 use tracing::error;
@@ -113,7 +113,7 @@ impl History {
     }
 
     pub(crate) fn error(&self) -> Option<String> {
-        guard(&self.error).clone()
+        self.error.lock().clone()
     }
 
     /// Waits until the store has the records up to an applied revision, or until their write has
@@ -137,7 +137,7 @@ impl History {
     /// Like [`History::flush`], for all applied revisions and for at most [`FLUSH_TIMEOUT`].
     /// Returns the last revision, unless the time has passed.
     pub(crate) async fn flush_all(&self) -> Option<Revision> {
-        let last = guard(&self.pending).last_revision();
+        let last = self.pending.lock().last_revision();
         self.flush(last, Instant::now() + FLUSH_TIMEOUT).await.ok().map(|()| last)
     }
 
@@ -148,10 +148,10 @@ impl History {
 
     /// Returns all steps that this node has seen. Blocks on the disk.
     pub fn clock_steps(&self) -> Result<BTreeSet<ClockStep>, String> {
-        let mut steps = guard(&self.detector).check_clocks(wall_clock(), Instant::now());
+        let mut steps = self.detector.lock().check_clocks(wall_clock(), Instant::now());
         // The clock of the leader is ahead of this node's if its last entry seems to come from the
         // future.
-        steps.extend(ClockStep::if_later(guard(&self.detector).entry_ms, wall_clock().0));
+        steps.extend(ClockStep::if_later(self.detector.lock().entry_ms, wall_clock().0));
         steps.extend(self.with_store(|store| store.clock_steps())?);
         Ok(steps)
     }
@@ -159,15 +159,15 @@ impl History {
     /// Writes the unsaved steps to the store. After an error, they stay in memory for the next
     /// attempt.
     fn save_clock_steps(&self) {
-        let steps = guard(&self.detector).check_clocks(wall_clock(), Instant::now());
+        let steps = self.detector.lock().check_clocks(wall_clock(), Instant::now());
         if !steps.is_empty() && self.with_store(|store| store.add_clock_steps(&steps)).is_ok() {
-            guard(&self.detector).unsaved.retain(|step| !steps.contains(step));
+            self.detector.lock().unsaved.retain(|step| !steps.contains(step));
         }
     }
 
     /// Uses the store, and closes it after an error or a panic.
     fn with_store<T>(&self, work: impl FnOnce(&Store) -> Result<T, Error>) -> Result<T, String> {
-        let store = guard(&self.store).clone();
+        let store = self.store.lock().clone();
         let store =
             store.ok_or_else(|| self.error().unwrap_or("the history is not open".into()))?;
         let why = match catch_unwind(AssertUnwindSafe(|| work(&store))) {
@@ -176,7 +176,7 @@ impl History {
             Err(panic) => panic_text(&*panic).to_string(),
         };
         let why = self.fail(&why);
-        guard(&self.store).take();
+        self.store.lock().take();
         self.changed.notify_one();
         Err(why)
     }
@@ -185,7 +185,7 @@ impl History {
     fn fail(&self, why: &str) -> String {
         let why = format!("{}: {why}", self.path.display());
         counter!("portwarden_history_errors_total").increment(1);
-        if guard(&self.error).replace(why.clone()).as_ref() != Some(&why) {
+        if self.error.lock().replace(why.clone()).as_ref() != Some(&why) {
             error!(why, "cannot use the history");
         }
         why
@@ -201,8 +201,8 @@ impl ApplyObserver for History {
         if events.is_empty() {
             return;
         }
-        guard(&self.detector).check_entry(origin.at);
-        let mut pending = guard(&self.pending);
+        self.detector.lock().check_entry(origin.at);
+        let mut pending = self.pending.lock();
         if !pending.push(origin, command, applied.revision, events) {
             self.note_loss();
         }
@@ -216,7 +216,7 @@ impl ApplyObserver for History {
     }
 
     fn installed(&self, state: &State) {
-        guard(&self.pending).restart_at(state);
+        self.pending.lock().restart_at(state);
         self.changed.notify_one();
         self.note_loss();
     }

@@ -9,7 +9,7 @@ use metrics::gauge;
 use portwarden_history::{Error, Record, Span, Store, is_damage};
 use portwarden_raft::PeerNetwork;
 use portwarden_storage::free_bytes;
-use portwarden_util::{guard, spawn_blocking};
+use portwarden_util::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
 
@@ -32,8 +32,8 @@ impl History {
     pub(crate) async fn write_pending(self: Arc<History>, network: PeerNetwork) {
         let mut open_at = Instant::now();
         loop {
-            let last = guard(&self.pending).last_revision();
-            let opens = guard(&self.store).is_none() && Instant::now() >= open_at;
+            let last = self.pending.lock().last_revision();
+            let opens = self.store.lock().is_none() && Instant::now() >= open_at;
             let history = self.clone();
             let written = spawn_blocking(move || history.write_once(opens)).await;
             if written.is_err_and(|why| why.is_panic()) {
@@ -51,7 +51,7 @@ impl History {
             }
         }
 
-        let store = guard(&self.store).take();
+        let store = self.store.lock().take();
         let _ = spawn_blocking(move || drop(store)).await;
     }
 
@@ -69,19 +69,19 @@ impl History {
     fn write_once(&self, opens: bool) {
         if opens {
             match open_or_replace(&self.path) {
-                Ok(store) => *guard(&self.store) = Some(Arc::new(store)),
+                Ok(store) => *self.store.lock() = Some(Arc::new(store)),
                 Err(error) => drop(self.fail(&error.to_string())),
             }
             self.note_loss();
         }
-        if guard(&self.store).is_none() || self.check_space().is_err() {
+        if self.store.lock().is_none() || self.check_space().is_err() {
             return;
         }
-        let taken = guard(&self.pending).take();
+        let taken = self.pending.lock().take();
         let written = taken.map_or(Ok(()), |(span, ended)| {
             self.write(span, &ended.into_iter().map(Ended::into_stored).collect::<Vec<_>>())
         });
-        if written.is_ok() && guard(&self.error).take().is_some() {
+        if written.is_ok() && self.error.lock().take().is_some() {
             info!("writing the history again");
         }
         self.save_clock_steps();

@@ -33,7 +33,7 @@ use tracing::{info, warn};
 use self::evidence::SampleContext;
 pub use self::evidence::{Drift, GpuUse, InUse, Sample};
 use self::samples::Samples;
-use super::timer_queue::{Timers, millis};
+use super::timer_queue::Timers;
 use crate::common::config::Lifecycle;
 use crate::common::outcome::{CallError, Deadline};
 use crate::replica::Replica;
@@ -165,7 +165,7 @@ impl Sweeper {
         }
         self.propose_in_background(sample.worker, commands);
 
-        let lost_after = millis(lifecycle.worker_lost_after);
+        let lost_after = Millis::from(lifecycle.worker_lost_after);
         Ok(ReportAck { ignored, revision: state.revision, lost_after })
     }
 

@@ -12,10 +12,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden_table::{Applied, Command, Leader, Outcome, State};
+use portwarden_table::{Applied, Command, Leader, Millis, Outcome, State};
 use tokio::time::sleep;
 
-use super::timer_queue::{Timers, millis};
+use super::timer_queue::Timers;
 use super::timers::read_clock;
 use crate::replica::Replica;
 use crate::requests::Writer;
@@ -43,7 +43,7 @@ async fn advance(replica: &Replica, writer: &Writer, timers: &Timers, under: Lea
     while let Some(time) = read_clock(replica, timers, under)
         && let Some(interval) = replica.with_state(State::tick_interval)
     {
-        let elapsed = millis(time.earliest.saturating_sub(counted_until));
+        let elapsed = Millis::from(time.earliest.saturating_sub(counted_until));
         if elapsed < interval || time.earliest < applied_at {
             sleep(CHECK_INTERVAL).await;
             continue;

@@ -1,9 +1,10 @@
 //! The running timers of the leader. [`super::timers`] has the rules, and proposes the commands.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::ApplyObserver;
 use portwarden_table::limits::FAILED_STARTS_TIMEOUT_MS;
@@ -11,7 +12,6 @@ use portwarden_table::{
     Actor, Allocation, Applied, Command, Event, InstanceName, Leader, Lease, LeaseId, Millis,
     Origin, Phase, Port, ReclaimReason, Revision, Source, State, Worker, WorkerName, WorkerPhase,
 };
-use portwarden_util::guard;
 
 use super::clock::Clock;
 use crate::common::config::Lifecycle;
@@ -120,7 +120,7 @@ pub(crate) enum Renewal {
 
 impl Timers {
     pub fn timers(&self) -> MutexGuard<'_, TimerQueue> {
-        guard(&self.0)
+        self.0.lock()
     }
 
     pub fn new(lifecycle: Lifecycle) -> Timers {
@@ -293,7 +293,7 @@ impl TimerQueue {
                 matches!(command, Command::LiftQuarantine { seen: timed, .. } if timed == seen)
             });
             if !timed {
-                self.start(key, millis(within), lift_quarantine(name, vec![port], seen));
+                self.start(key, Millis::from(within), lift_quarantine(name, vec![port], seen));
             }
         }
     }
@@ -329,12 +329,12 @@ impl TimerQueue {
     }
 
     fn start_silence(&mut self, worker: &Worker) {
-        let within = millis(self.lifecycle.worker_lost_after);
+        let within = Millis::from(self.lifecycle.worker_lost_after);
         self.start(TimerKey::Silent(worker.name.clone()), within, mark_lost(worker.name.clone()));
     }
 
     fn start_rejoin(&mut self, worker: &WorkerName) {
-        let within = millis(self.lifecycle.worker_lost_after * REJOIN_FACTOR);
+        let within = Millis::from(self.lifecycle.worker_lost_after * REJOIN_FACTOR);
         self.start(TimerKey::Rejoin(worker.clone()), within, mark_lost(worker.clone()));
     }
 
@@ -596,10 +596,6 @@ fn overdue_timeout(allocation: &Allocation) -> Millis {
     }
 }
 
-pub(crate) fn millis(span: Duration) -> Millis {
-    Millis(span.as_millis() as u64)
-}
-
 impl ApplyObserver for Timers {
     fn applied(&self, _: &Origin, _: &Command, _: &Applied, events: &[Event]) {
         if events.is_empty() {
@@ -677,7 +673,7 @@ mod tests {
         let state = state.restored(Millis(0));
         timers.catch_up(&state);
 
-        let within = millis(timers.lifecycle.worker_lost_after * REJOIN_FACTOR);
+        let within = Millis::from(timers.lifecycle.worker_lost_after * REJOIN_FACTOR);
         pass(&mut timers, within.0 - 1).await;
         timers.agent_reported(state.worker(&name).unwrap());
         pass(&mut timers, within.0 - 1).await;
@@ -972,7 +968,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lease_of_a_request_is_extended_once_while_its_machine_is_away() {
         let (mut timers, state) = away().await;
-        pass(&mut timers, millis(AWAY_TIMEOUT).0 - 1).await;
+        pass(&mut timers, Millis::from(AWAY_TIMEOUT).0 - 1).await;
         assert!(!timers.is_due());
         pass(&mut timers, 1).await;
         let (key, _) = timers.take_due().remove(0);
@@ -988,7 +984,7 @@ mod tests {
             if is_renewed {
                 assert_eq!(timers.renew(&lease(1, 30_000)), Renewal::Renewed);
             }
-            pass(&mut timers, millis(RETURN_TIMEOUT).0).await;
+            pass(&mut timers, Millis::from(RETURN_TIMEOUT).0).await;
             assert_eq!(timers.end_extensions(&worker.name), is_renewed);
             assert_eq!(timers.is_due(), !is_renewed);
         }

@@ -7,13 +7,13 @@
 //! the members that have stored it then count as healthy. This works for members of any version.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use portwarden_proto::peer::connection_attempt::Outcome;
 use portwarden_raft::{Member, NodeId};
-use portwarden_util::guard;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::member_change::{LowSpace, NarrowLinks, NotChanged};
@@ -91,7 +91,7 @@ impl Assessor {
             if view.leads().is_ok() {
                 self.probe_all(&view, view.members().into_keys()).await;
             }
-            guard(&self.disks).retain(|_, report| report.received_at.elapsed() < DISK_REPORT_TTL);
+            self.disks.lock().retain(|_, report| report.received_at.elapsed() < DISK_REPORT_TTL);
             self.update_standstills();
         }
     }
@@ -99,9 +99,9 @@ impl Assessor {
     /// Only members with a recent report count, so that one that was down has time to catch up.
     fn update_standstills(&self) {
         let view = MembershipView::of(&self.replica);
-        let running: Vec<NodeId> = guard(&self.disks).keys().copied().collect();
+        let running: Vec<NodeId> = self.disks.lock().keys().copied().collect();
         let behind = running.into_iter().filter_map(|id| self.behind(&view, id));
-        guard(&self.standstills).update(behind);
+        self.standstills.lock().update(behind);
     }
 
     fn behind(&self, view: &MembershipView, member: NodeId) -> Option<Behind> {
@@ -128,7 +128,7 @@ impl Assessor {
         let free_bytes = report.details.free_bytes;
         let low_space = report.details.low_space.then_some(LowSpace { free_bytes });
         let disk = DiskReport { wait: report.disk_wait, low_space, received_at: Instant::now() };
-        guard(&self.disks).insert(id, disk);
+        self.disks.lock().insert(id, disk);
         report.role != Role::Starting
     }
 
@@ -179,7 +179,7 @@ impl Assessor {
         let test = self.start_test(subject);
         let decision = self.wait_until_allowed(base, Some(test), deadline, &mut rule).await;
         if decision.as_ref().is_err_and(NotChanged::is_transient) {
-            *guard(&self.unfinished_test) = Some((test, Instant::now()));
+            *self.unfinished_test.lock() = Some((test, Instant::now()));
         }
         decision
     }
@@ -218,7 +218,7 @@ impl Assessor {
     fn start_test(&self, subject: NodeId) -> TestEntry {
         let metrics = self.replica.metrics();
         let term = metrics.current_term;
-        if let Some((test, ended_at)) = guard(&self.unfinished_test).take()
+        if let Some((test, ended_at)) = self.unfinished_test.lock().take()
             && ended_at.elapsed() < RETRY_TIMEOUT
             && test.subject == subject
             && test.term == term
@@ -237,9 +237,9 @@ impl Assessor {
 
     fn assess(&self, view: &MembershipView, test: Option<TestEntry>) -> Roster {
         let voters = view.voters();
-        let disks = guard(&self.disks);
-        let standstills = guard(&self.standstills);
-        let mut lacked_test_at = guard(&self.lacked_test_at);
+        let disks = self.disks.lock();
+        let standstills = self.standstills.lock();
+        let mut lacked_test_at = self.lacked_test_at.lock();
         lacked_test_at.retain(|id, _| view.member(*id).is_ok());
         let now = Instant::now();
 

@@ -5,10 +5,9 @@
 //! also if the leader itself has exited. The ids are only in memory.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use portwarden_raft::NodeId;
-use portwarden_util::guard;
 
 use super::member_change::MEMBERS_MAX;
 
@@ -17,12 +16,12 @@ pub(crate) struct Differing(Mutex<BTreeSet<NodeId>>);
 
 impl Differing {
     pub fn members(&self) -> BTreeSet<NodeId> {
-        guard(&self.0).clone()
+        self.0.lock().clone()
     }
 
     /// Records the result of a comparison on the leader.
     pub fn record(&self, member: NodeId, differs: bool) {
-        let mut members = guard(&self.0);
+        let mut members = self.0.lock();
         if differs {
             members.insert(member);
         } else {
@@ -32,6 +31,6 @@ impl Differing {
 
     /// Adopts the ids that the leader has sent.
     pub fn replace(&self, members: impl IntoIterator<Item = NodeId>) {
-        *guard(&self.0) = members.into_iter().take(MEMBERS_MAX).collect();
+        *self.0.lock() = members.into_iter().take(MEMBERS_MAX).collect();
     }
 }

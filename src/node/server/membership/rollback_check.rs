@@ -33,15 +33,15 @@
 //! - A virtual machine returns to an earlier state while this process runs, so there is no start.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::{peer, v1};
 use portwarden_raft::{read_progress, wire_progress};
 use portwarden_storage::Progress;
-use portwarden_util::guard;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
@@ -85,7 +85,7 @@ impl RollbackCheck {
 
     /// The problem for the status while the rollback check keeps this node from voting.
     pub fn suspicion(&self) -> Option<Problem> {
-        guard(&self.suspicion).clone()
+        self.suspicion.lock().clone()
     }
 
     /// Like [`Self::run_once`], but retries while a leader may be among the silent members.
@@ -160,7 +160,7 @@ impl RollbackCheck {
         };
 
         data.clear_suspicion()?;
-        *guard(&self.suspicion) = None;
+        *self.suspicion.lock() = None;
         Ok(probed)
     }
 
@@ -206,7 +206,7 @@ impl RollbackCheck {
             *log_at = Instant::now() + LOG_INTERVAL;
             warn!("{}", v1::Problem::from(problem.clone()));
         }
-        *guard(&self.suspicion) = Some(problem);
+        *self.suspicion.lock() = Some(problem);
 
         tokio::select! {
             biased;

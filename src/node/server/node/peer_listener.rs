@@ -1,14 +1,14 @@
 //! The listener for other nodes. The `raft` crate handles their Raft messages, and [`Hooks`] passes
 //! each other request to the part that handles it.
 
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::Stream;
+use parking_lot::Mutex;
 use portwarden_identity::CertificateId;
 use portwarden_proto::peer;
 use portwarden_raft::{PeerHooks, PeerRoutes, peer_transport};
-use portwarden_util::guard;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -56,7 +56,7 @@ impl PeerListener {
 
     pub async fn stop(&self) {
         let _ = self.stop.send(true);
-        let server = guard(&self.server).take();
+        let server = self.server.lock().take();
         if let Some(mut server) = server
             && timeout(CLOSE_TIMEOUT, &mut server).await.is_err()
         {

@@ -5,13 +5,13 @@
 //! election, but a restart can lose them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use portwarden_raft::ApplyObserver;
 use portwarden_table::{
     Applied, Claim, Command, Event, Holder, Millis, Origin, ReleaseReason, WorkerName,
 };
-use portwarden_util::guard;
 
 /// Most failures that a node remembers for one caller. A further one evicts the oldest, so a
 /// scheduler in a crash loop does not displace the failures of another one.
@@ -99,18 +99,18 @@ pub(crate) struct Failures(Mutex<BTreeMap<Caller, VecDeque<Arc<Failure>>>>);
 impl Failures {
     /// Returns the failures of one caller, oldest first.
     pub fn of_caller(&self, granted_by: Option<&str>) -> Vec<Arc<Failure>> {
-        let callers = guard(&self.0);
+        let callers = self.0.lock();
         callers.get(&granted_by.map(Arc::from)).into_iter().flatten().cloned().collect()
     }
 
     /// Returns the failures of each caller, oldest first.
     pub fn by_caller(&self) -> Vec<Vec<Arc<Failure>>> {
-        let callers: Vec<_> = guard(&self.0).keys().cloned().collect();
+        let callers: Vec<_> = self.0.lock().keys().cloned().collect();
         callers.iter().map(|caller| self.of_caller(caller.as_deref())).collect()
     }
 
     fn record(&self, caller: Caller, failure: Failure) {
-        let mut callers = guard(&self.0);
+        let mut callers = self.0.lock();
         if callers.len() == CALLERS_MAX && !callers.contains_key(&caller) {
             let oldest = callers.iter().min_by_key(|(_, all)| all.back().map(|last| last.at));
             if let Some(oldest) = oldest.map(|(caller, _)| caller.clone()) {

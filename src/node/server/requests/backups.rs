@@ -9,15 +9,15 @@
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fail::fail_point;
 use metrics::{counter, gauge};
+use parking_lot::Mutex;
 use portwarden_raft::{self as raft, Table};
 use portwarden_storage::check_backup_dir;
 use portwarden_table::Revision;
-use portwarden_util::guard;
 use tempfile::NamedTempFile;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
@@ -188,7 +188,7 @@ pub(crate) struct BackupFailure(Arc<Mutex<Option<Problem>>>);
 
 impl BackupFailure {
     pub fn problem(&self) -> Option<Problem> {
-        guard(&self.0).clone()
+        self.0.lock().clone()
     }
 }
 
@@ -235,7 +235,7 @@ pub(crate) async fn run(replica: Arc<Replica>, plan: BackupPlan, failure: Backup
     let report_failure = |why: String| {
         error!(dir = %plan.dir.display(), error = %why, "cannot write a backup");
         let (member, dir) = (replica.id(), plan.dir.clone());
-        *guard(&failure.0) = Some(Problem::BackupFails { member, dir, why });
+        *failure.0.lock() = Some(Problem::BackupFails { member, dir, why });
     };
     let mut every = ticks(plan.every);
     let mut last: Option<Revision> = None;
@@ -261,7 +261,7 @@ pub(crate) async fn run(replica: Arc<Replica>, plan: BackupPlan, failure: Backup
                 info!(path = %path.display(), %revision, "wrote a backup");
                 gauge!("portwarden_backup_revision", "node" => id.clone()).set(revision.0 as f64);
                 last = Some(revision);
-                *guard(&failure.0) = None;
+                *failure.0.lock() = None;
                 "ok"
             }
             Err(error) => {

@@ -8,9 +8,10 @@
 //! A cluster of `portwarden up` has no records for a moment after it was bootstrapped or restored.
 //! Until the leader has recorded the members, it accepts only their names.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use portwarden_identity::CertificateId;
 use portwarden_listener::tls::ServerTls;
 use portwarden_raft::ApplyObserver;
@@ -46,7 +47,7 @@ impl CertificateCache {
     }
 
     fn accepts(&self, certificate: &CertificateId) -> bool {
-        let copy = self.0.copy.read().unwrap_or_else(PoisonError::into_inner);
+        let copy = self.0.copy.read();
         copy.as_ref().is_some_and(|copy| copy.accepts(certificate))
     }
 }
@@ -59,7 +60,7 @@ impl ApplyObserver for CertificateCache {
         if events.iter().any(is_relevant) {
             // The copy is dropped before the new table becomes visible. Otherwise it could accept a
             // certificate whose revocation has been acknowledged.
-            *self.0.copy.write().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.0.copy.write() = None;
             self.0.is_outdated.store(true, Ordering::Relaxed);
         }
     }
@@ -72,7 +73,7 @@ impl ApplyObserver for CertificateCache {
 
     fn installed(&self, state: &State) {
         let copy = (!self.lacks_records(state)).then(|| state.certificates().clone());
-        *self.0.copy.write().unwrap_or_else(PoisonError::into_inner) = copy;
+        *self.0.copy.write() = copy;
     }
 }
 

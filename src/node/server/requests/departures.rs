@@ -4,11 +4,11 @@
 //! departure wakes only the calls for that request, as soon as readers can see it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use portwarden_raft::{ApplyObserver, TableView};
 use portwarden_table::{Applied, Command, Event, Origin, Request, Revision, State};
-use portwarden_util::guard;
 use tokio::sync::watch::Sender;
 
 /// Clones share their listeners.
@@ -33,7 +33,7 @@ impl Departures {
         // subscription.
         let receiver = view.with_table(|table| {
             table.state.request(request.name()).filter(|found| found.arrived == ticket)?;
-            Some(guard(&self.0).waiting.entry(ticket).or_default().subscribe())
+            Some(self.0.lock().waiting.entry(ticket).or_default().subscribe())
         });
         if let Some(mut receiver) = receiver {
             let _ = receiver.changed().await;
@@ -45,17 +45,17 @@ impl ApplyObserver for Departures {
     fn applied(&self, _: &Origin, _: &Command, _: &Applied, events: &[Event]) {
         for event in events {
             if let Event::Dequeued { request, .. } = event {
-                let Listeners { waiting, left } = &mut *guard(&self.0);
+                let Listeners { waiting, left } = &mut *self.0.lock();
                 left.extend(waiting.remove(&request.arrived));
             }
         }
     }
 
     fn published(&self, _: &State) {
-        guard(&self.0).left.clear();
+        self.0.lock().left.clear();
     }
 
     fn installed(&self, _: &State) {
-        *guard(&self.0) = Listeners::default();
+        *self.0.lock() = Listeners::default();
     }
 }

@@ -21,13 +21,13 @@
 //! and exit when they do not. The other nodes are a majority.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use portwarden_raft::NodeId;
 use portwarden_storage::{DataDir, Reserve};
 use portwarden_table::{Command, Growth, Properties, State, Target};
-use portwarden_util::guard;
 use tokio::time::Instant;
 
 /// Time without a response after which a member no longer counts as having space.
@@ -124,7 +124,7 @@ impl Space {
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
-        guard(&self.0.known)
+        self.0.known.lock()
     }
 
     /// Returns whether the disk of any known node is low, including learners.

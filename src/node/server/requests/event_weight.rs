@@ -5,10 +5,10 @@
 //! the table has dropped them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use portwarden_table::{Event, Worker, WorkerName};
-use portwarden_util::guard;
 
 pub(crate) const EVENT_BYTES: usize = 256;
 /// An estimate of the memory for a version of a worker, without its spec and the state of its
@@ -43,12 +43,12 @@ impl Weigher {
             // The versions of a worker share most of their memory. The part that only the previous
             // version keeps is known now, so this event counts it.
             (Event::Worker(worker), _) => {
-                let previous = guard(&self.0).replace(worker);
+                let previous = self.0.lock().replace(worker);
                 WORKER_VERSION_BYTES
                     + previous.map_or(0, |previous| previous.unshared_bytes(worker))
             }
             (Event::WorkerRemoved(name), _) => {
-                let last = guard(&self.0).by_name.remove(name).and_then(|last| last.upgrade());
+                let last = self.0.lock().by_name.remove(name).and_then(|last| last.upgrade());
                 last.map_or(0, |worker| worker.data_bytes())
             }
             _ => 0,

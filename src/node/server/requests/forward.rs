@@ -12,14 +12,14 @@
 //! be handled. There is no stronger guarantee for their order.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use fail::fail_point;
+use parking_lot::Mutex;
 use portwarden_identity::{CertificateId, Principal};
 use portwarden_proto::peer;
 use portwarden_raft::NodeId;
-use portwarden_util::guard;
 use prost::bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
@@ -136,7 +136,7 @@ struct Calls {
 impl AbandonedCalls {
     /// Records an abandoned call. Does nothing if the call is already running.
     fn add(&self, call: Call) {
-        let mut calls = guard(&self.0);
+        let mut calls = self.0.lock();
         if calls.running.contains(&call) || !calls.abandoned.insert(call.clone()) {
             return;
         }
@@ -151,7 +151,7 @@ impl AbandonedCalls {
     /// Marks a call as running until the returned guard is dropped. Returns `None` if the call was
     /// abandoned.
     fn begin(&self, call: Call) -> Option<Running<'_>> {
-        let mut calls = guard(&self.0);
+        let mut calls = self.0.lock();
         if calls.abandoned.contains(&call) {
             return None;
         }
@@ -167,7 +167,7 @@ struct Running<'a> {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        guard(&self.calls.0).running.remove(&self.call);
+        self.calls.0.lock().running.remove(&self.call);
     }
 }
 
@@ -248,7 +248,7 @@ mod tests {
 
     /// Records the deadline of the last call.
     #[derive(Default)]
-    struct Due(std::sync::Mutex<Option<Deadline>>);
+    struct Due(parking_lot::Mutex<Option<Deadline>>);
 
     #[tonic::async_trait]
     impl LocalCalls for Due {
@@ -261,7 +261,7 @@ mod tests {
             _: Option<CertificateId>,
             deadline: Deadline,
         ) -> Result<Bytes, tonic::Status> {
-            *self.0.lock().unwrap() = Some(deadline);
+            *self.0.lock() = Some(deadline);
             Ok(Bytes::new())
         }
     }
@@ -275,7 +275,7 @@ mod tests {
         let asked = forwarded("/m", Bytes::new(), None, arrived + Duration::from_secs(5));
         tokio::time::advance(Duration::from_secs(3)).await;
         receiver.run(asked, arrived).await;
-        assert_eq!(*due.0.lock().unwrap(), Some(arrived + Duration::from_secs(5)));
+        assert_eq!(*due.0.lock(), Some(arrived + Duration::from_secs(5)));
     }
 
     #[derive(Default)]

@@ -28,18 +28,19 @@
 //!   An atomic transition decides between "proposed" and "abandoned". So the answer
 //!   [`CallError::Expired`], which promises that nothing was changed, is always true.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use fail::fail_point;
 use futures::future::join_all;
 use itertools::Itertools as _;
+use parking_lot::Mutex;
 use portwarden_identity::Principal;
 use portwarden_raft::{Batch, BatchReply, ENTRIES_IN_FLIGHT_MAX, Raft};
 use portwarden_storage::codec::Callers;
 use portwarden_table::{Applied, Command, Specs};
-use portwarden_util::{TokenBucket, guard};
+use portwarden_util::TokenBucket;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -434,7 +435,7 @@ impl BatchDelay {
             self.skips_left -= 1;
             return None;
         }
-        let last = *guard(&self.last);
+        let last = *self.last.lock();
         let until = last.at + last.took.min(PIPELINE_DELAY);
         (Instant::now() < until).then_some((last.commands, until))
     }
@@ -530,7 +531,7 @@ async fn pack(raft: Raft, mut in_flight: InFlight, mut lanes: Lanes) {
             let commands = entry.commands.len();
             let began = Instant::now();
             entry.propose(raft).await;
-            *guard(&last) = Answered { commands, at: Instant::now(), took: began.elapsed() };
+            *last.lock() = Answered { commands, at: Instant::now(), took: began.elapsed() };
             drop(permit);
         });
     }
@@ -751,7 +752,7 @@ mod tests {
         assert_eq!(batch_delay.expected(), None, "no entry was answered yet");
         let answered = |batch_delay: &BatchDelay, took| {
             let at = Instant::now();
-            *guard(&batch_delay.last) = Answered { commands: 4, at, took };
+            *batch_delay.last.lock() = Answered { commands: 4, at, took };
             at
         };
         let at = answered(&batch_delay, ms(2));

@@ -10,14 +10,15 @@
 //! of the [watch hub](super::watch).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_identity::{Principal, is_user_name};
 use portwarden_listener::caps::ACCOUNT_EVENTS_PER_SECOND_MAX;
 use portwarden_raft::ApplyObserver;
 use portwarden_table::{Allocation, Applied, Command, Event, Origin};
-use portwarden_util::{TokenBucket, guard};
+use portwarden_util::TokenBucket;
 use tokio::time::Instant;
 
 use super::event_weight::Weigher;
@@ -66,7 +67,7 @@ impl Throttle {
     pub(crate) fn refusal(&self, caller: &Principal, command: &Command) -> Option<CallError> {
         let name = caller.is_limited_to_own().then_some(&caller.name)?;
         let debt = |buckets: &Mutex<BTreeMap<Arc<str>, TokenBucket>>| {
-            Some(guard(buckets).get(name)?.debt()).filter(|debt| !debt.is_zero())
+            Some(buckets.lock().get(name)?.debt()).filter(|debt| !debt.is_zero())
         };
 
         let allocates = matches!(command, Command::Allocate { .. } | Command::Replace(_));
@@ -96,11 +97,11 @@ impl Throttle {
 
     /// Makes the status show for a while that an account has reached a limit.
     pub fn notify(&self, account: &str, text: String) {
-        guard(&self.notices).insert((account.into(), text), Instant::now());
+        self.notices.lock().insert((account.into(), text), Instant::now());
     }
 
     pub(crate) fn problems(&self) -> Vec<Problem> {
-        let mut notices = guard(&self.notices);
+        let mut notices = self.notices.lock();
         notices.retain(|_, at| at.elapsed() < NOTICE_TTL);
         notices
             .keys()
@@ -115,7 +116,8 @@ impl ApplyObserver for Throttle {
         if let Some(user) = origin.caller.as_ref().filter(|caller| caller.is_limited_to_own()) {
             let quarantines: usize = events.iter().map(listed_quarantines).sum();
             let burst = ACCOUNT_EVENTS_PER_SECOND_MAX * BURST_INTERVAL.as_secs();
-            guard(&self.event_buckets)
+            self.event_buckets
+                .lock()
                 .entry(user.name.clone())
                 .or_insert_with(|| TokenBucket::new(burst, BURST_INTERVAL))
                 .take(self.weigher.weigh(events) + quarantines);
@@ -127,7 +129,8 @@ impl ApplyObserver for Throttle {
                 && is_user_name(account)
                 && let Some(share_bytes) = self.share_bytes
             {
-                guard(&self.buckets)
+                self.buckets
+                    .lock()
                     .entry(account.clone())
                     .or_insert_with(|| TokenBucket::new(share_bytes, REFILL_INTERVAL))
                     .take(record_bytes(allocation));

@@ -28,16 +28,16 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use imbl::Vector;
 use itertools::Either;
+use parking_lot::{Mutex, MutexGuard};
 use portwarden_raft::ApplyObserver;
 use portwarden_table::{
     Applied, Command, Event, Millis, Origin, Revision, Specs, State, WorkerName,
 };
-use portwarden_util::guard;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep;
 
@@ -227,11 +227,11 @@ impl Default for Hub {
 
 impl Hub {
     fn state(&self) -> MutexGuard<'_, WatchState> {
-        guard(&self.0.state)
+        self.0.state.lock()
     }
 
     fn unsent(&self) -> MutexGuard<'_, UnsentEvents> {
-        guard(&self.0.unsent)
+        self.0.unsent.lock()
     }
 
     /// Starts a watch at revision `from`. With a worker, batches that do not concern it may be left

@@ -6,14 +6,13 @@
 //! node, and a restart can lose it.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use portwarden_raft::ApplyObserver;
 use portwarden_table::{
     Allocation, Applied, Claim, Command, Event, Holder, InstanceName, Millis, Origin, State,
     WorkerName,
 };
-use portwarden_util::guard;
 
 /// Most places that a node remembers. A further one evicts the oldest.
 const AVOIDED_PLACES_MAX: usize = 32;
@@ -50,14 +49,14 @@ impl AvoidedPlaces {
                  `portwarden worker {remedy} {name}{filter}`"
             ))
         };
-        guard(&self.0).iter().filter_map(note).collect()
+        self.0.lock().iter().filter_map(note).collect()
     }
 
     /// Replaces the places of an array with those that one of its waiting claims excludes.
     fn record(&self, claim: &Claim, at: Millis) {
         let Holder::Job(job) = &claim.holder else { return };
         let Some(array) = &job.array else { return };
-        let mut places = guard(&self.0);
+        let mut places = self.0.lock();
         places.retain(|_, (other, _)| other != array);
         for (worker, gpus) in &claim.exclusions {
             let whole = gpus.is_empty().then_some(None);
@@ -76,8 +75,7 @@ impl AvoidedPlaces {
     /// Forgets the places on which a program has succeeded.
     fn clear(&self, held: &Allocation) {
         let is_used = |index| held.gpus.iter().any(|gpu| gpu.index == index);
-        guard(&self.0)
-            .retain(|(worker, gpu), _| *worker != held.worker || !gpu.is_none_or(is_used));
+        self.0.lock().retain(|(worker, gpu), _| *worker != held.worker || !gpu.is_none_or(is_used));
     }
 }
 

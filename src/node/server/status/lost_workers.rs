@@ -4,12 +4,11 @@
 //! at which this node loads it. An age is therefore a lower bound.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_raft::ApplyObserver;
 use portwarden_table::{Applied, Command, Event, Millis, Origin, State, WorkerName, WorkerPhase};
-use portwarden_util::guard;
 
 use crate::common::wall_clock::wall_clock;
 
@@ -18,7 +17,7 @@ pub(crate) struct LostWorkers(Mutex<BTreeMap<WorkerName, Millis>>);
 
 impl LostWorkers {
     pub fn lost_for(&self, worker: &WorkerName) -> Duration {
-        let since = guard(&self.0).get(worker).copied();
+        let since = self.0.lock().get(worker).copied();
         Duration::from_millis(since.map_or(0, |since| wall_clock().since(since).0))
     }
 }
@@ -28,10 +27,10 @@ impl ApplyObserver for LostWorkers {
         for event in events {
             match event {
                 Event::Worker(worker) if worker.phase == WorkerPhase::Lost => {
-                    guard(&self.0).entry(worker.name.clone()).or_insert(origin.at);
+                    self.0.lock().entry(worker.name.clone()).or_insert(origin.at);
                 }
-                Event::Worker(worker) => _ = guard(&self.0).remove(&worker.name),
-                Event::WorkerRemoved(name) => _ = guard(&self.0).remove(name),
+                Event::Worker(worker) => _ = self.0.lock().remove(&worker.name),
+                Event::WorkerRemoved(name) => _ = self.0.lock().remove(name),
                 _ => {}
             }
         }
@@ -40,6 +39,6 @@ impl ApplyObserver for LostWorkers {
     fn installed(&self, state: &State) {
         let now = wall_clock();
         let lost = state.workers_after(None).filter(|worker| worker.phase == WorkerPhase::Lost);
-        *guard(&self.0) = lost.map(|worker| (worker.name.clone(), now)).collect();
+        *self.0.lock() = lost.map(|worker| (worker.name.clone(), now)).collect();
     }
 }

@@ -5,14 +5,15 @@
 //! never labels.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use metrics::{
     Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
 };
 use openraft::ServerState;
+use parking_lot::{Mutex, MutexGuard};
 use portwarden_listener::connections::Kind;
 use portwarden_raft::{ApplyObserver, Metrics, NodeId};
 use portwarden_table::limits::{ALLOCATIONS_MAX, LEASES_MAX, WORKERS_MAX};
@@ -20,7 +21,7 @@ use portwarden_table::{
     Applied, Cause, ChangeKind, Command, Departure, Event, FEATURE_LEVEL, Millis, Origin, Outcome,
     Phase, Refusal, ReleaseReason, State, StopCause, WorkerPhase,
 };
-use portwarden_util::{guard, stderr};
+use portwarden_util::stderr;
 
 use super::lag::Lags;
 use super::table_stats::StatsSource;
@@ -302,7 +303,7 @@ impl ApplyMetrics {
     }
 
     fn tally(&self) -> MutexGuard<'_, Tally> {
-        guard(&self.0.tally)
+        self.0.tally.lock()
     }
 }
 

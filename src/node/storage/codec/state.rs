@@ -3,15 +3,15 @@
 
 use std::hint::black_box;
 use std::num::NonZero;
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::{mem, thread};
 
+use parking_lot::Mutex;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_table::{
     Allocation, FEATURE_LEVEL, FEATURE_LEVEL_MIN, Header, Record, State, StateBuilder,
 };
 use portwarden_util::blocking_threads_disabled;
-use portwarden_util::guard;
 
 use super::value::{CodecError, Kind, append, decode_part};
 
@@ -159,7 +159,7 @@ fn encode_allocations<E>(
                 // The lock covers both steps, so the writer receives the turns in the order in
                 // which they were taken.
                 let take = || {
-                    let mut rest = guard(rest);
+                    let mut rest = rest.lock();
                     let turn = next_turn(&mut *rest);
                     (!turn.is_empty() && took.send(taker).is_ok()).then_some(turn)
                 };
@@ -189,7 +189,7 @@ fn encode_allocations<E>(
 
         // Encode the turns that no thread took, for example because no thread could be started.
         loop {
-            let turn = next_turn(&mut *guard(&rest));
+            let turn = next_turn(&mut *rest.lock());
             if turn.is_empty() {
                 return Ok(());
             }
@@ -294,7 +294,6 @@ impl StateDecoder {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use portwarden_table::apply;
     use portwarden_table::make::{Ask as _, ORIGIN, allocate, claim, register, spec};
@@ -321,7 +320,7 @@ mod tests {
                 let mut all = Vec::new();
                 let keep = |block: &[u8]| {
                     all.push(block.to_vec());
-                    Ok::<_, Infallible>(())
+                    Ok::<_, !>(())
                 };
                 let Ok(()) = encode_allocations(&state, 4000, on_threads, keep);
                 all

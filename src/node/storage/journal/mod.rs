@@ -42,12 +42,12 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use itertools::{EitherOrBoth, Itertools as _};
-use portwarden_util::guard;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use sled::IVec;
 
 use self::files::{Journal, Sizes};
@@ -196,7 +196,7 @@ impl JournaledDisk {
         let mut layers = self.recent.layers();
         layers.sealed = Some((Arc::new(std::mem::take(&mut layers.active)), transferred));
         drop(layers);
-        match &*guard(&self.transfer_thread) {
+        match &*self.transfer_thread.lock() {
             // Sending fails only if the thread panicked, which ends the process.
             Some(TransferThread { sealed, .. }) => drop(sealed.send(())),
             None => self.recent.transfer(&*self.backing, |_| ())?,
@@ -206,7 +206,7 @@ impl JournaledDisk {
 
     /// Adds changes of `bytes` bytes to the current frame and to the active layer.
     fn add(&self, bytes: usize, add: impl FnOnce(&mut Vec<u8>, &mut Layer)) -> sled::Result<()> {
-        let mut journal = guard(&self.journal);
+        let mut journal = self.journal.lock();
         if journal.is_full(bytes) {
             self.seal(&mut journal)?;
         }
@@ -227,7 +227,7 @@ impl JournaledDisk {
 
 impl Recent {
     fn layers(&self) -> MutexGuard<'_, Layers> {
-        guard(&self.layers)
+        self.layers.lock()
     }
 
     /// Waits until no sealed layer is left.
@@ -235,9 +235,8 @@ impl Recent {
         let mut layers = self.layers();
         layers.awaited = true;
         self.resume.notify_one();
-        let sealed = |layers: &mut Layers| layers.sealed.is_some();
-        let waited = self.transfer_done.wait_while(layers, sealed);
-        waited.unwrap_or_else(PoisonError::into_inner).awaited = false;
+        self.transfer_done.wait_while(&mut layers, |layers| layers.sealed.is_some());
+        layers.awaited = false;
     }
 
     /// Pauses the transfer after `written` bytes, until the active layer has half that size. In
@@ -246,9 +245,8 @@ impl Recent {
     fn pause(&self, written: usize) {
         let mut layers = self.layers();
         layers.resume_at_bytes = written / 2;
-        let paused =
-            self.resume.wait_timeout_while(layers, MAX_BATCH_DELAY, |now| now.is_early(written));
-        paused.unwrap_or_else(PoisonError::into_inner).0.resume_at_bytes = usize::MAX;
+        self.resume.wait_while_for(&mut layers, |now| now.is_early(written), MAX_BATCH_DELAY);
+        layers.resume_at_bytes = usize::MAX;
     }
 
     /// Transfers the sealed layer to the backing disk and flushes it. `pause` is called before each
@@ -352,13 +350,13 @@ impl Disk for JournaledDisk {
     }
 
     fn flush(&self) -> sled::Result<()> {
-        Ok(guard(&self.journal).flush()?)
+        Ok(self.journal.lock().flush()?)
     }
 
     fn close(&self) -> sled::Result<()> {
-        self.seal(&mut guard(&self.journal))?;
+        self.seal(&mut self.journal.lock())?;
         self.recent.wait();
-        if let Some(TransferThread { sealed, thread }) = guard(&self.transfer_thread).take() {
+        if let Some(TransferThread { sealed, thread }) = self.transfer_thread.lock().take() {
             drop(sealed);
             let _ = thread.join(); // if it panicked, the process has ended
         }

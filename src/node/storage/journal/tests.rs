@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::files::{BLOCK_BYTES, NAMES};
 use super::frames::{ALIGNMENT, CRC, FileFrames, Frame, HEADER_BYTES, checksum, entry_bytes};
@@ -54,7 +54,7 @@ struct Failing(SimulatedDisk, AtomicUsize);
 
 impl Failing {
     fn step(&self) -> sled::Result<()> {
-        match self.1.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)) {
+        match self.1.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)) {
             Ok(_) => Ok(()),
             Err(_) => Err(sled::Error::Io(io::Error::from_raw_os_error(libc::EIO))),
         }
@@ -138,7 +138,7 @@ impl History {
             };
             self.states.push(model);
             done?;
-            let journal = guard(&disk.journal);
+            let journal = disk.journal.lock();
             assert_eq!(journal.head.len() as u64, journal.offset % BLOCK_BYTES as u64);
         }
         Ok(())
@@ -180,7 +180,7 @@ fn flushed_changes_survive_crashes() {
                 history.flushed = history.states.len() - 1;
             }
             let (run, active, end, unsynced) = {
-                let journal = guard(&journaled.journal);
+                let journal = journaled.journal.lock();
                 let unsynced = journal.synced + 1 < journal.number;
                 (journal.run, journal.active, journal.offset as usize, unsynced)
             };
@@ -213,11 +213,11 @@ fn damage_is_distinguished_from_an_interrupted_write() {
         let journaled = JournaledDisk::begin(dir.path(), Arc::new(disk.clone()), sizes).unwrap();
         let mut before = 0;
         for _ in 0..rng.random_range(2..12) {
-            let (flushed, number) = (history.flushed, guard(&journaled.journal).number);
+            let (flushed, number) = (history.flushed, journaled.journal.lock().number);
             history.run(&journaled, rng.random_range(1..20), &mut rng).unwrap();
             journaled.flush().unwrap();
             history.flushed = history.states.len() - 1;
-            if guard(&journaled.journal).number > number {
+            if journaled.journal.lock().number > number {
                 before = flushed; // otherwise the flush had nothing to write
             }
         }
@@ -376,7 +376,7 @@ fn format_is_stable() {
     journaled.write(vec![([7; 10], Some(b"chunk".to_vec())), ([8; 10], None)]).unwrap();
     journaled.set("vote", Some(b"ballot".to_vec())).unwrap();
     journaled.set("purged", None).unwrap();
-    guard(&journaled.journal).run = 0x0102;
+    journaled.journal.lock().run = 0x0102;
     journaled.flush().unwrap();
     let bytes = fs::read(dir.path().join("journal/0")).unwrap();
     let frame = Frame::read(&bytes).unwrap();

@@ -145,11 +145,11 @@ impl Outcome {
 }
 
 /// The allocations of one request, in the order of its claims.
-pub type Granted = SmallVec<[Arc<Allocation>; 1]>;
+pub type Granted = SmallVec<Arc<Allocation>, 1>;
 
 /// The changes that one command made, in order. Most commands make one, which needs no heap
 /// allocation.
-pub type Events = SmallVec<[Event; 1]>;
+pub type Events = SmallVec<Event, 1>;
 
 /// A change of the table, as watchers receive it. All events of one command have the same revision.
 #[derive(Debug, Clone, PartialEq, Eq)]

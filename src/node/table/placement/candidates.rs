@@ -18,7 +18,7 @@ use std::iter::successors;
 
 use imbl::OrdSet;
 use itertools::{Either, Itertools as _};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::budget::{Budget, LOOKUP_STEPS, model_steps};
 use crate::limits::GPU_KINDS_MAX;
@@ -32,11 +32,11 @@ use crate::values::selector::{Selector, Term};
 use crate::values::worker_spec::GpuShare;
 
 type Entry = (FreeAmount, WorkerName);
-type Scopes = SmallVec<[IndexScope; 1]>;
-type Tiers = SmallVec<[Tier; 1]>;
+type Scopes = SmallVec<IndexScope, 1>;
+type Tiers = SmallVec<Tier, 1>;
 
 struct Tier {
-    resources: SmallVec<[Resource; 1]>,
+    resources: SmallVec<Resource, 1>,
     /// The amount that a worker must have free.
     least: u64,
 }
@@ -85,16 +85,17 @@ pub(super) fn ordered<'a>(
     };
     let has_all_kinds = state.indexes.gpu_kinds.len() <= GPU_KINDS_MAX;
     let tiers = match (order, request) {
-        (Order::Policy, None) => smallvec![any_kind],
+        (Order::Policy, None) => SmallVec::from([any_kind]),
         (Order::Policy, Some(request)) => tiers_by_kind(state, request, policy, any_kind),
-        (Order::MostFree, Some(request)) if has_all_kinds => {
-            smallvec![of_kinds(request, Resource::Idle, 1), of_kinds(request, Resource::Shared, 1)]
-        }
+        (Order::MostFree, Some(request)) if has_all_kinds => SmallVec::from([
+            of_kinds(request, Resource::Idle, 1),
+            of_kinds(request, Resource::Shared, 1),
+        ]),
         (Order::Installed, Some(request)) if has_all_kinds => {
-            smallvec![of_kinds(request, Resource::Installed, request.which.count() as u64)]
+            SmallVec::from([of_kinds(request, Resource::Installed, request.which.count() as u64)])
         }
-        (Order::MostFree, _) => smallvec![Tier { least: 1, ..any_kind }],
-        (Order::Installed, _) => smallvec![Tier { least: 0, ..any_kind }],
+        (Order::MostFree, _) => SmallVec::from([Tier { least: 1, ..any_kind }]),
+        (Order::Installed, _) => SmallVec::from([Tier { least: 0, ..any_kind }]),
     };
 
     tiers.into_iter().flat_map(move |tier| merged(state, &scopes, &tier, policy))
@@ -107,7 +108,7 @@ pub(super) fn all<'a>(
     selector: &Selector,
 ) -> (u64, impl Iterator<Item = &'a WorkerName> + use<'a>) {
     let scopes = smallest_scopes(state, selector, &Resource::Ports);
-    let tier = Tier { resources: smallvec![Resource::Ports], least: 0 };
+    let tier = Tier { resources: SmallVec::from([Resource::Ports]), least: 0 };
     let count = worker_count(state, &scopes, &Resource::Ports);
     (count as u64, merged(state, &scopes, &tier, Policy::Spread))
 }
@@ -125,7 +126,7 @@ fn tier_of_any_kind(claim: &Claim) -> Tier {
             None => (Resource::IdleGpus, which.count() as u64),
         },
     };
-    Tier { resources: smallvec![resource], least }
+    Tier { resources: SmallVec::from([resource]), least }
 }
 
 fn kind_steps(state: &State, request: &GpuRequest, scopes: usize) -> u64 {
@@ -192,7 +193,7 @@ fn smallest_scopes(state: &State, selector: &Selector, resource: &Resource) -> S
         }
         _ => None,
     });
-    let groups = std::iter::once(smallvec![IndexScope::All]).chain(by_label);
+    let groups = std::iter::once(SmallVec::from([IndexScope::All])).chain(by_label);
     groups.min_by_key(|scopes: &Scopes| worker_count(state, scopes, resource)).unwrap_or_default()
 }
 

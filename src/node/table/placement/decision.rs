@@ -194,7 +194,7 @@ impl Decision {
 
     /// Takes the resources from the workers. Returns the position and the place of each claim, in
     /// the order of the request.
-    pub fn take(self, state: &mut State, claims: &[Arc<Claim>]) -> SmallVec<[(usize, Place); 1]> {
+    pub fn take(self, state: &mut State, claims: &[Arc<Claim>]) -> SmallVec<(usize, Place), 1> {
         let places = match self.0 {
             Found::Plan(plan) => return plan.take(state, claims),
             Found::Places(places) => places,

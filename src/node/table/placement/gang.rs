@@ -33,8 +33,8 @@ use crate::values::worker_spec::GpuShare;
 ///
 /// A claim comes first if it names GPUs, ports or its worker. Then larger claims come before
 /// smaller ones.
-pub fn placement_order(claims: &[Arc<Claim>]) -> SmallVec<[usize; 4]> {
-    let mut order: SmallVec<_> = (0..claims.len()).collect();
+pub fn placement_order(claims: &[Arc<Claim>]) -> SmallVec<usize, 4> {
+    let mut order: SmallVec<_, _> = (0..claims.len()).collect();
     order.sort_by_key(|i: &usize| Reverse(constraints(&claims[*i])));
     order
 }
@@ -79,9 +79,9 @@ pub(crate) struct Plan {
     /// allocations yet.
     draft: Option<Box<State>>,
     /// The resources of these first claims.
-    grants: SmallVec<[(usize, Place); 1]>,
+    grants: SmallVec<(usize, Place), 1>,
     /// The fits of the remaining claims, each on another worker.
-    fits: SmallVec<[(usize, Fit); 1]>,
+    fits: SmallVec<(usize, Fit), 1>,
 }
 
 impl Plan {
@@ -150,7 +150,7 @@ impl Plan {
 
     /// Takes the resources of all claims, and returns them in the order of the request. This cannot
     /// fail.
-    pub fn take(self, state: &mut State, claims: &[Arc<Claim>]) -> SmallVec<[(usize, Place); 1]> {
+    pub fn take(self, state: &mut State, claims: &[Arc<Claim>]) -> SmallVec<(usize, Place), 1> {
         let Plan { draft, mut grants, fits } = self;
         if let Some(draft) = draft {
             *state = *draft;

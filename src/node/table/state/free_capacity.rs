@@ -58,7 +58,7 @@ struct FreeGpu {
     is_idle: bool,
 }
 
-pub(crate) type Entries = SmallVec<[(Resource, FreeAmount); 3]>;
+pub(crate) type Entries = SmallVec<(Resource, FreeAmount), 3>;
 
 impl Free {
     pub fn on(worker: &Worker) -> Free {

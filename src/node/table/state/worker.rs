@@ -180,9 +180,9 @@ pub struct Worker {
     pub phase_before: WorkerPhase,
     /// The state of the ports, in the order of `spec.ranges`. A single pool is stored inline, which
     /// saves a memory access.
-    pub pools: SmallVec<[Pool; 1]>,
+    pub pools: SmallVec<Pool, 1>,
     /// In the order of `spec.gpus`.
-    pub gpus: SmallVec<[Gpu; 1]>,
+    pub gpus: SmallVec<Gpu, 1>,
     /// The CPUs and the host memory in the claims of the allocations.
     pub held: HeldAmounts,
     /// The last state of ports that were used before and are now reserved or outside all ranges. A
@@ -223,7 +223,7 @@ impl Worker {
     pub(crate) fn with_pools(
         name: WorkerName,
         spec: Arc<WorkerSpec>,
-        pools: SmallVec<[Pool; 1]>,
+        pools: SmallVec<Pool, 1>,
         revision: Revision,
     ) -> Self {
         let gpus = spec.gpus.iter().map(|gpu| Gpu::new(gpu, &spec)).collect();
@@ -312,7 +312,7 @@ impl Worker {
             }
             pool
         };
-        let mut pools: SmallVec<[Pool; 1]> = self.spec.ranges.iter().map(inherit).collect();
+        let mut pools: SmallVec<Pool, 1> = self.spec.ranges.iter().map(inherit).collect();
         self.past = self.restore_past(&mut pools, revision);
         self.pools = pools;
     }

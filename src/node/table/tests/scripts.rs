@@ -655,7 +655,9 @@ fn parse_labels(list: &str) -> Labels {
 }
 
 fn duration(text: impl AsRef<str>) -> Millis {
-    Millis(humantime::parse_duration(text.as_ref()).expect("a duration").as_millis() as u64)
+    let span: jiff::Span = text.as_ref().parse().expect("a duration");
+    let span = span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).expect("no months");
+    span.unsigned_abs().into()
 }
 
 /// A caller without a scope.

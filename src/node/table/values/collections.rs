@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 /// A list that needs no heap allocation for a single item. It is stored like a `Vec`.
 #[derive(Clone, PartialEq, Eq)]
-pub struct SmallList<T>(SmallVec<[T; 1]>);
+pub struct SmallList<T>(SmallVec<T, 1>);
 
 impl<T> SmallList<T> {
     pub fn new() -> Self {
@@ -32,7 +32,7 @@ impl<T> Default for SmallList<T> {
 }
 
 impl<T> Deref for SmallList<T> {
-    type Target = SmallVec<[T; 1]>;
+    type Target = SmallVec<T, 1>;
 
     fn deref(&self) -> &Self::Target {
         &self.0
@@ -71,7 +71,7 @@ impl<T> FromIterator<T> for SmallList<T> {
 
 impl<T> IntoIterator for SmallList<T> {
     type Item = T;
-    type IntoIter = smallvec::IntoIter<[T; 1]>;
+    type IntoIter = smallvec::IntoIter<T, 1>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.0.into_iter()

@@ -4,6 +4,7 @@
 //! when it arrives, and the table cannot contain an invalid value.
 
 use std::fmt;
+use std::time::Duration;
 
 use bincode::{BorrowDecode, Encode};
 use derive_more::Display;
@@ -99,34 +100,62 @@ macro_rules! name_type {
 name_type!(
     /// The name of an instance, which is one running copy of a program. It is unique in the
     /// cluster.
-    InstanceName, "name", NAME_MAX_BYTES, "-._:/", false
+    InstanceName,
+    "name",
+    NAME_MAX_BYTES,
+    "-._:/",
+    false
 );
 name_type!(
     /// The name of a worker, which is one network namespace of one machine.
-    WorkerName, "worker", NAME_MAX_BYTES, "-._:/", false
+    WorkerName,
+    "worker",
+    NAME_MAX_BYTES,
+    "-._:/",
+    false
 );
 name_type!(
     /// The name of a range of managed ports on a worker.
-    RangeName, "range", SHORT_NAME_MAX_BYTES, "-_", false
+    RangeName,
+    "range",
+    SHORT_NAME_MAX_BYTES,
+    "-_",
+    false
 );
 name_type!(
     /// The name that an instance gives to one of its ports. It becomes part of an environment
     /// variable.
-    PortName, "port name", SHORT_NAME_MAX_BYTES, "-_", false
+    PortName,
+    "port name",
+    SHORT_NAME_MAX_BYTES,
+    "-_",
+    false
 );
 name_type!(
     /// An id that the client chooses for each attempt to start an instance. A retried request has
     /// the same uid, and a competing request for the same name has another one.
-    Uid, "uid", UID_MAX_BYTES, "-._:/", false
+    Uid,
+    "uid",
+    UID_MAX_BYTES,
+    "-._:/",
+    false
 );
 name_type!(
     /// The key of a label.
-    LabelKey, "label key", LABEL_KEY_MAX_BYTES, "-._/", false
+    LabelKey,
+    "label key",
+    LABEL_KEY_MAX_BYTES,
+    "-._/",
+    false
 );
 name_type!(
     /// The value of a label, which may be empty. The name of a model fits, such as
     /// `Qwen/Qwen2.5-0.5B`.
-    LabelValue, "label value", LABEL_VALUE_MAX_BYTES, "-._:/", true
+    LabelValue,
+    "label value",
+    LABEL_VALUE_MAX_BYTES,
+    "-._:/",
+    true
 );
 
 /// The labels of a worker or a claim, in a sorted vector. A B-tree would take 544 bytes for a
@@ -198,11 +227,46 @@ pub struct Leader {
 }
 
 /// A time span in milliseconds, or a Unix time in milliseconds.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Display, Encode, BorrowDecode,
-)]
-#[display("{}", humantime::format_duration(std::time::Duration::from_millis(*_0)))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Encode, BorrowDecode)]
 pub struct Millis(pub u64);
+
+/// Shows a span such as `2days 1h 30s`. The table stores this text in the reasons of stops, so it is
+/// a part of the digest, and must never change. That is why no library formats it.
+impl fmt::Display for Millis {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        /// The milliseconds of each unit, its name, and its plural. A year has 365.25 days, and a
+        /// month 30.44.
+        const UNITS: [(u64, &str, &str); 7] = [
+            (31_557_600_000, "year", "years"),
+            (2_630_016_000, "month", "months"),
+            (86_400_000, "day", "days"),
+            (3_600_000, "h", "h"),
+            (60_000, "m", "m"),
+            (1_000, "s", "s"),
+            (1, "ms", "ms"),
+        ];
+
+        if self.0 == 0 {
+            return f.write_str("0s");
+        }
+        let (mut rest_ms, mut separator) = (self.0, "");
+        for (unit_ms, singular, plural) in UNITS {
+            let count = rest_ms / unit_ms;
+            if count > 0 {
+                write!(f, "{separator}{count}{}", if count == 1 { singular } else { plural })?;
+                separator = " ";
+            }
+            rest_ms %= unit_ms;
+        }
+        Ok(())
+    }
+}
+
+impl From<Duration> for Millis {
+    fn from(span: Duration) -> Millis {
+        Millis(span.as_millis().try_into().unwrap_or(u64::MAX))
+    }
+}
 
 impl Millis {
     /// Checks a time span that a client sent. The limits are the same for all of them.
@@ -264,6 +328,24 @@ mod tests {
         assert!(error.value.len() < 120, "a long value is cut: {error}");
         assert!(RangeName::parse(&"r".repeat(SHORT_NAME_MAX_BYTES)).is_ok());
         assert!(RangeName::parse(&"r".repeat(SHORT_NAME_MAX_BYTES + 1)).is_err());
+    }
+
+    /// Released tables have stored these texts.
+    #[test]
+    fn spans_keep_their_text() {
+        const DAY_MS: u64 = 86_400_000;
+        for (ms, text) in [
+            (0, "0s"),
+            (61_001, "1m 1s 1ms"),
+            (DAY_MS, "1day"),
+            (30 * DAY_MS + 3_600_000, "30days 1h"),
+            (31 * DAY_MS, "1month 13h 26m 24s"),
+            (90 * DAY_MS, "2months 29days 2h 52m 48s"),
+            (366 * DAY_MS, "1year 18h"),
+            (3650 * DAY_MS, "9years 11months 27days 21h 50m 24s"),
+        ] {
+            assert_eq!(Millis(ms).to_string(), text);
+        }
     }
 
     #[test]

@@ -312,7 +312,7 @@ pub struct Reservation {
 
 impl Reservation {
     /// The workers of the places, without duplicates.
-    pub fn workers(&self) -> SmallVec<[&WorkerName; 1]> {
+    pub fn workers(&self) -> SmallVec<&WorkerName, 1> {
         self.places.iter().map(|place| &place.worker).sorted().dedup().collect()
     }
 }

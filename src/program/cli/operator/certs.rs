@@ -18,7 +18,7 @@ use portwarden_listener::tls::{
 };
 use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
-use portwarden_util::{check_replaceable, write_file};
+use portwarden_util::{Publish, check_replaceable, write_file};
 use serde::Serialize;
 use serde_json::json;
 
@@ -310,7 +310,8 @@ fn write_pair(
     let lifetime = files.days.map_or(lifetime, |days| parse::DAY * days);
     let (cert, key) = create(now, lifetime).map_err(|error| usage(error.to_string()))?;
     for (path, text, mode) in [(&key_path, key, 0o600), (&cert_path, cert, 0o644)] {
-        let written = write_file(path, &text, mode, files.force);
+        let publish = if files.force { Publish::Replace } else { Publish::Create };
+        let written = write_file(path, &text, mode, publish);
         written.with_context(|| format!("cannot write {}", path.display()))?;
     }
 

@@ -9,7 +9,7 @@ use portwarden_daemon::join;
 use portwarden_identity::Role;
 use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
-use portwarden_table::{JOIN_TOKENS, WORKER_JOIN_TOKENS, WorkerName};
+use portwarden_table::{JOIN_TOKENS, Millis, WORKER_JOIN_TOKENS, WorkerName};
 
 use crate::error::usage;
 use crate::globals::Globals;
@@ -96,7 +96,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     output::note(&format!(
         "within {}, run this on the new machine, with the token in the file {shown}:\n  \
          portwarden up --address ITS_ADDRESS --join {host} --join-token-file {shown}",
-        humantime::format_duration(ttl)
+        Millis::from(ttl)
     ));
     Ok(())
 }

@@ -12,13 +12,14 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context as _, anyhow, bail};
 use portwarden_client::{Client, ClientError, Options, TOKEN_PREFIX};
 use portwarden_daemon::paths::{self, open_bootstrap_secret};
 use portwarden_identity::Role;
 use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::TryRng as _;
+use rand::rngs::SysRng;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use tempfile::NamedTempFile;
@@ -247,7 +248,8 @@ impl Secret {
     /// Chooses a text with 256 random bits after the prefix. If it is for a file, this writes it to
     /// the disk, so that no token is created whose text is then lost.
     pub fn new(prefix: &str, file: Option<PathBuf>) -> anyhow::Result<Secret> {
-        let random: [u8; 32] = StdRng::from_os_rng().random();
+        let mut random = [0; 32];
+        SysRng.try_fill_bytes(&mut random).context("cannot get random bytes for the token")?;
         let hex: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
         let text = format!("{prefix}{hex}");
         let Some(file) = file else { return Ok(Secret { text, file: None }) };

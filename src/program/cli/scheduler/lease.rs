@@ -12,6 +12,7 @@ use portwarden_client::{Client, Holding, Keeper, LeaseStatus};
 use portwarden_daemon::service::stop_signals;
 use portwarden_probes::boot_clock;
 use portwarden_proto::v1;
+use portwarden_table::Millis;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -157,7 +158,7 @@ async fn keep_alive(client: Client, args: KeepAlive, globals: &Globals) -> anyho
     tokio::select! {
         ended = kept.try_collect::<()>() => ended,
         () = sleep(within) => {
-            let text = format!("not renewed within {}", humantime::format_duration(timeout));
+            let text = format!("not renewed within {}", Millis::from(timeout));
             Err(timed_out(text))
         }
         () = stop => Ok(()),

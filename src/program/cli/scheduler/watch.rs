@@ -4,11 +4,10 @@
 //! delivered. So the output has no gaps and no duplicates. The command only fails if it cannot
 //! start, or if no node has the next changes in memory any more.
 
-use std::time::Duration;
-
 use portwarden_client::ClientError;
 use portwarden_daemon::service::stop_signals;
 use portwarden_proto::v1;
+use portwarden_table::Millis;
 use portwarden_table::WorkerName;
 use serde::Serialize;
 
@@ -115,7 +114,7 @@ impl Event<'_> {
             (Some(output::Allocation(allocation)), ..) => output::allocation_line(allocation),
             (_, Some(output::Worker(worker)), _) => worker.phase().as_str_name().to_string(),
             (.., Some(lease)) => {
-                let ttl = humantime::format_duration(Duration::from_millis(lease.ttl_ms));
+                let ttl = Millis(lease.ttl_ms);
                 format!("{ttl}, {} allocations", lease.allocations)
             }
             _ => self.waiting.as_ref().map_or(String::new(), |queue::Request(r)| {

@@ -366,7 +366,7 @@ fn past_time(text: &str) -> Result<u64, String> {
 /// Parses an age, a time with an offset, or a time or a time of day in this zone. Returns Unix time
 /// in milliseconds.
 fn parse_time(text: &str, now_ms: u64, zone: &TimeZone) -> Result<u64, String> {
-    if let Ok(age) = humantime::parse_duration(text) {
+    if let Some(age) = parse::any_duration(text) {
         return Ok(now_ms.saturating_sub(parse::ms(age)));
     }
     let time = match (text.parse::<Timestamp>(), local_time(text, now_ms, zone)) {

@@ -18,7 +18,7 @@ use portwarden_daemon::service::stop_signals;
 use portwarden_identity::is_user_name;
 use portwarden_proto::v1::allocation::{Discovery, State};
 use portwarden_proto::{discover, v1};
-use portwarden_table::{InstanceName, PortName, Revision};
+use portwarden_table::{InstanceName, Millis, PortName, Revision};
 use portwarden_user::names::{self, InCluster, Named, User, qualify_for};
 use serde::Serialize;
 use tokio::sync::watch;
@@ -340,7 +340,7 @@ async fn wait_for_first(
         |found: &Instances| found.as_ref().is_some_and(|f| !(needs_instance && f.is_empty()));
     let remaining = limit.saturating_sub(started.elapsed());
     let found = timeout(remaining, current.wait_for(is_ready)).await.map_err(|_| {
-        let limit = humantime::format_duration(limit);
+        let limit = Millis::from(limit);
         timed_out(format!("found no BOUND instance within --timeout {limit}"))
     })?;
     Ok(found?.clone().unwrap_or_default())

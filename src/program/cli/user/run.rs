@@ -19,7 +19,7 @@ use portwarden_proto::{PRIVATE_LABEL, RANK_LABEL, v1};
 use portwarden_run::{
     self as run, ContainerSource, GrantSpec, JobSpec, OnLeaseLost, Ready, RunError,
 };
-use portwarden_table::{InstanceName, limits};
+use portwarden_table::{InstanceName, Millis, limits};
 use portwarden_user::names::{Named, look_up};
 use tonic::codegen::http::uri::PathAndQuery;
 use tracing::{info, warn};
@@ -450,8 +450,8 @@ fn to_unchecked_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec
         return Err(usage(format!(
             "--confirm-within {} is less than --start-timeout {}: the allocation could expire \
              during the start",
-            humantime::format_duration(within),
-            humantime::format_duration(args.start_timeout),
+            Millis::from(within),
+            Millis::from(args.start_timeout),
         )));
     }
     mention_gpu_index(&claim);

@@ -7,12 +7,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_listener::caps::{ACCOUNT_CONNECTIONS_MAX, ACCOUNT_SENT_PER_SECOND_MAX_BYTES};
 use portwarden_probes::accounts::{account_of, administers};
-use portwarden_util::{TokenBucket, guard};
+use portwarden_util::TokenBucket;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -49,7 +50,7 @@ impl Accounts {
 
     /// Returns the account of a user id. Its subordinate ids have the same one.
     pub async fn find(&self, uid: u32) -> io::Result<Arc<Account>> {
-        if let Some((account, at)) = guard(&self.by_uid).get_mut(&uid) {
+        if let Some((account, at)) = self.by_uid.lock().get_mut(&uid) {
             if at.elapsed() < LOOKUP_TTL {
                 return Ok(account.clone());
             }
@@ -64,8 +65,8 @@ impl Accounts {
             let connections = Arc::new(Semaphore::new(self.share));
             Arc::new(Account { name: name.clone(), connections, bytes })
         };
-        let account = guard(&self.by_name).entry(name).or_insert_with_key(create).clone();
-        guard(&self.by_uid).insert(uid, (account.clone(), Instant::now()));
+        let account = self.by_name.lock().entry(name).or_insert_with_key(create).clone();
+        self.by_uid.lock().insert(uid, (account.clone(), Instant::now()));
         Ok(account)
     }
 
@@ -87,7 +88,7 @@ impl Accounts {
 impl Account {
     /// Waits until the rate of the account allows this many bytes. Returns whether it had to wait.
     pub async fn wait_for_turn(&self, bytes: usize) -> bool {
-        let delay = guard(&self.bytes).take(bytes);
+        let delay = self.bytes.lock().take(bytes);
         if !delay.is_zero() {
             sleep(delay).await;
         }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use itertools::Itertools as _;
-use portwarden_util::write_file;
+use portwarden_util::{Publish, fill_file, write_file};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
@@ -163,14 +163,19 @@ fn write_unit(command: &str, is_enforced: bool) -> anyhow::Result<()> {
     let is_packaged = command == PACKAGED_COMMAND && Path::new(PACKAGED_UNITS).join(NAME).exists();
     if !is_packaged || local.exists() {
         fs::create_dir_all(LOCAL_UNITS)?;
-        write_file(&local, &UNIT.replace(PACKAGED_COMMAND, command), 0o644, true)
+        write_file(&local, &UNIT.replace(PACKAGED_COMMAND, command), 0o644, Publish::Replace)
             .with_context(|| format!("cannot write {}", local.display()))?;
     }
 
     if is_enforced {
         let drop_ins = local.with_extension("service.d");
         fs::create_dir_all(&drop_ins)?;
-        write_file(&drop_ins.join("enforce.conf"), include_str!("enforce.conf"), 0o644, true)?;
+        write_file(
+            &drop_ins.join("enforce.conf"),
+            include_str!("enforce.conf"),
+            0o644,
+            Publish::Replace,
+        )?;
     }
     Ok(())
 }
@@ -220,12 +225,11 @@ fn open_to_users(file: &Path) -> anyhow::Result<Option<PathBuf>> {
 /// Copies the running program, even if its file was replaced meanwhile. An earlier copy is replaced
 /// atomically.
 fn copy_program() -> io::Result<PathBuf> {
-    let mut temp = tempfile::NamedTempFile::new_in(COPY_DIR)?;
-    io::copy(&mut File::open("/proc/self/exe")?, temp.as_file_mut())?;
-    temp.as_file().set_permissions(Permissions::from_mode(0o755))?;
-    temp.as_file().sync_all()?;
     let copy = Path::new(COPY_DIR).join("portwarden");
-    temp.persist(&copy)?;
+    fill_file(&copy, 0o700, Publish::Replace, |new| {
+        io::copy(&mut File::open("/proc/self/exe")?, new)?;
+        new.set_permissions(Permissions::from_mode(0o755))
+    })?;
     Ok(copy)
 }
 

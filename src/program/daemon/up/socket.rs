@@ -13,7 +13,6 @@
 //! When its node no longer qualifies, the socket closes the connection, and the client connects
 //! again.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -87,7 +86,7 @@ impl LocalSocket {
 
     /// Serves all connections in tasks of its own, until the result is dropped. `agent` is the
     /// client of the machine's agent, and `tls` has its certificate.
-    pub fn serve(self, own: Option<OwnNode>, agent: Client, tls: ClientTls) -> JoinSet<Infallible> {
+    pub fn serve(self, own: Option<OwnNode>, agent: Client, tls: ClientTls) -> JoinSet<!> {
         let relay = Arc::new(Relay {
             own,
             agent,
@@ -124,7 +123,7 @@ struct Relay {
 }
 
 impl Relay {
-    async fn accept(self: Arc<Self>, listener: UnixListener) -> Infallible {
+    async fn accept(self: Arc<Self>, listener: UnixListener) -> ! {
         loop {
             let relay = self.clone();
             let client = accept_in_turn(&listener).await;
@@ -143,7 +142,7 @@ impl Relay {
 
     /// Keeps a connection open while the agent uses a node on another machine: to that node, or
     /// else to the next one.
-    async fn stay_connected(self: Arc<Self>, tls: ClientTls) -> Infallible {
+    async fn stay_connected(self: Arc<Self>, tls: ClientTls) -> ! {
         loop {
             let endpoints = self.trusted_endpoints().await;
             for endpoint in &endpoints {

@@ -4,7 +4,6 @@
 //! independent copy on each machine, and succeeds. Ranks can also meet in another way, so this is
 //! only a warning.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::io;
 use std::time::Duration;
@@ -36,7 +35,7 @@ impl Rendezvous {
 
     /// Checks the port until it is open. After a failed check, its use is unknown, and there is no
     /// warning.
-    pub async fn watch(&mut self) -> Infallible {
+    pub async fn watch(&mut self) -> ! {
         let mut warn_at = Some(Instant::now() + WARNING_DELAY);
         while let Some(port) = self.unused {
             if !matches!(is_open(port).await, Ok(false)) {

@@ -13,6 +13,7 @@ use std::process::Command;
 
 use itertools::Itertools as _;
 use portwarden_user::Connection;
+use portwarden_util::{Publish, write_file};
 use tracing::warn;
 
 use crate::error::Result;
@@ -238,7 +239,7 @@ impl Service {
 
         let unit = format!(include_str!("scheduler.service"), host = host, line = line);
         let file = self.unit_file();
-        portwarden_util::write_file(&file, &unit, 0o644, true)?;
+        write_file(&file, &unit, 0o644, Publish::Replace)?;
 
         // `start` would do nothing while a scheduler without its lock is still exiting.
         for (verb, unit) in [("enable", file.as_os_str()), ("restart", self.name.as_ref())] {

@@ -24,12 +24,12 @@ mod visible;
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
-use portwarden_util::guard;
+use parking_lot::Mutex;
 
 use self::answers::Answers;
 use self::links::Links;
@@ -193,7 +193,7 @@ impl Nvidia {
 
 impl Gpus for Nvidia {
     fn look(&self) -> Result<Option<Look>, DriverError> {
-        let state = &mut *guard(&self.state);
+        let state = &mut *self.state.lock();
         if state.is_kept_closed && state.was_open {
             state.session = None;
             state.opening.take_result();
@@ -229,6 +229,6 @@ impl Gpus for Nvidia {
     }
 
     fn keep_closed(&self, is_closed: bool) {
-        guard(&self.state).is_kept_closed = is_closed;
+        self.state.lock().is_kept_closed = is_closed;
     }
 }

@@ -55,7 +55,7 @@ fn library_that_opens_between_two_samples_is_used() {
     let path = library.path();
     // A second attempt to open the library would find no driver.
     let driver = Nvidia::new(Some("/nowhere/libnvidia-ml.so.1".into()), None, ANSWER_TIMEOUT);
-    guard(&driver.state).opening.start(move || Library::open(path.as_os_str()));
+    driver.state.lock().opening.start(move || Library::open(path.as_os_str()));
     let look = sample_until(&driver, |look| look.pending.is_empty());
     assert_eq!(uuids(&look), [(0, "GPU-a")]);
 }
@@ -102,7 +102,7 @@ fn library_that_cannot_be_loaded_again_is_an_error() {
     let library = StandIn::new("gpu GPU-a 8 0\n");
     let mut driver = driver(&library);
     sample(&driver);
-    (driver.path, guard(&driver.state).session) = ("/nowhere/libnvidia-ml.so.1".into(), None);
+    (driver.path, driver.state.lock().session) = ("/nowhere/libnvidia-ml.so.1".into(), None);
     assert!(driver.look().is_err());
 }
 

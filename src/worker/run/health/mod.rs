@@ -17,15 +17,14 @@ mod http;
 mod mark;
 mod streak;
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
-use portwarden_util::{RepeatedWarning, guard};
+use portwarden_util::RepeatedWarning;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -126,7 +125,7 @@ impl HealthCheck {
     pub async fn wait_until_ready(&self) {
         let (name, port) = (self.probe.name(), self.port);
         let log = |failure: String| {
-            let mut last = guard(&self.start_failure);
+            let mut last = self.start_failure.lock();
             if last.as_ref() != Some(&failure) {
                 info!(target: SUMMARY_TARGET, "waiting for {name} on port {port}: {failure}");
             }
@@ -137,14 +136,14 @@ impl HealthCheck {
 
     /// Describes why the program is not ready yet, as in `/health: 503 Service Unavailable`.
     pub fn why_not_ready(&self) -> String {
-        let failure = guard(&self.start_failure);
+        let failure = self.start_failure.lock();
         format!("{}: {}", self.probe.name(), failure.as_deref().unwrap_or("no response"))
     }
 
     /// Keeps the mark of a ready program up to date. A later call continues with the last verdict.
-    pub async fn keep_checking(&self, client: &Client) -> Infallible {
+    pub async fn keep_checking(&self, client: &Client) -> ! {
         let HealthCheck { held, probe, verdict, .. } = self;
-        let Some(unhealthy_after) = self.unhealthy_after else { return pending().await };
+        let Some(unhealthy_after) = self.unhealthy_after else { pending().await };
         let streak = Streak::begin();
         let check = || streak.record(self.check());
         tokio::select! {
@@ -185,16 +184,16 @@ async fn judge<F: Future<Output = Result<(), String>>>(
     pauses: Pauses,
     unhealthy_after: Duration,
     verdict: &Verdict,
-) -> Infallible {
+) -> ! {
     loop {
         sleep(pauses.after_success).await;
 
         // The check in flight continues after the timeout, and its success counts.
         let last_failure = Mutex::new(String::from("no response"));
-        let remember = |why| *guard(&last_failure) = why;
+        let remember = |why| *last_failure.lock() = why;
         let mut success = pin!(wait_for_success(&check, pauses.after_failure, remember));
         if timeout(unhealthy_after, &mut success).await.is_err() {
-            let failure = guard(&last_failure).clone();
+            let failure = last_failure.lock().clone();
             warn!(
                 "the program is unhealthy: no check has passed for {unhealthy_after:?}: {failure}"
             );
@@ -209,7 +208,7 @@ async fn judge<F: Future<Output = Result<(), String>>>(
 }
 
 /// Makes the mark of the allocation follow the verdict.
-async fn report(client: &Client, held: &v1::Allocation, verdict: &Verdict) -> Infallible {
+async fn report(client: &Client, held: &v1::Allocation, verdict: &Verdict) -> ! {
     let mut verdict = verdict.subscribe();
     let mut report_failure = RepeatedWarning::default();
     loop {

@@ -10,7 +10,6 @@
 //!  7 s   hangs     0 s, for as long as it hangs
 //! ```
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use portwarden_client::Client;
@@ -53,9 +52,8 @@ impl Streak {
         self.0.borrow().map(|(first, last)| last.saturating_duration_since(first))
     }
 
-    /// Sends each change to the leader. A node of 0.9.0 refuses that, and uses only the unhealthy
-    /// mark.
-    pub async fn keep_reporting(&self, client: &Client, held: &v1::Allocation) -> Infallible {
+    /// Sends each change to the leader.
+    pub async fn keep_reporting(&self, client: &Client, held: &v1::Allocation) -> ! {
         let (client, mut changes) = (client.with_timeout(REPORT_INTERVAL), self.0.subscribe());
         loop {
             if let Err(error) = client.report_checks(held, self.passed_for()).await {

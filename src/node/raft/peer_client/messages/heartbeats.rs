@@ -9,14 +9,13 @@
 //! - A member checks the identity of the sender only at the start of a stream. That check stops a
 //!   leader which another process has replaced. So a stream is only used for [`STREAM_TTL`].
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryFutureExt as _, stream};
 use openraft::RPCTypes;
 use openraft::raft::AppendEntriesRequest;
+use parking_lot::Mutex;
 use portwarden_proto::peer as proto;
-use portwarden_util::guard;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -79,14 +78,14 @@ impl Heartbeats {
         // The peer ends the stream after a refusal.
         let result = client.read_append(response)?;
         if result.is_ok() {
-            *guard(&self.idle) = Some(stream);
+            *self.idle.lock() = Some(stream);
         }
         Ok(result)
     }
 
     /// Takes the idle stream if it can be used for this address, and otherwise closes it.
     fn take_idle(&self, address: &str) -> Option<OpenStream> {
-        let stream = guard(&self.idle).take()?;
+        let stream = self.idle.lock().take()?;
         if stream.address == address && stream.opened_at.elapsed() < STREAM_TTL {
             return Some(stream);
         }

@@ -94,7 +94,7 @@ use portwarden_proto::v1;
 use portwarden_table::limits::QUARANTINE_PORTS_MAX;
 use portwarden_table::{
     Actor, Allocation, AllocationStatus, Cause, ChangeKind, Command, GPU_OVERHEAD_BYTES, Gpu,
-    GpuShare, GpuSpec, HeldGpu, InstanceName, Leader, Liveness, Phase, Port, ReclaimReason,
+    GpuShare, GpuSpec, HeldGpu, InstanceName, Leader, Liveness, Millis, Phase, Port, ReclaimReason,
     Revision, Source, State, SuspectGpu, Token, Unhealthy, Worker, WorkerIdentity, WorkerName,
     WorkerPhase,
 };
@@ -629,7 +629,7 @@ impl Facts<'_> {
 
 /// Evidence that must last for `span`, which is appended to the reason.
 fn lasting(span: Duration, reason: &str) -> Evidence {
-    (Proof::For(span), format!("{reason} {}", humantime::format_duration(span)))
+    (Proof::For(span), format!("{reason} {}", Millis::from(span)))
 }
 
 /// Like [`end_evidence`], for an allocation that was asked to end, and ends as soon as it is

@@ -23,9 +23,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use humantime::format_duration;
 use itertools::Itertools as _;
-use portwarden_table::{Allocation, AllocationStatus, Command, InstanceName, Leader, State};
+use portwarden_table::{
+    Allocation, AllocationStatus, Command, InstanceName, Leader, Millis, State,
+};
 use portwarden_util::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::info;
@@ -68,7 +69,7 @@ impl Idle {
 
     fn warning(&self, may_stop: bool) -> String {
         let fact = "its GPUs are idle, and a request waits for them";
-        let [limit, delay] = [self.max_idle, self.stop_delay()].map(format_duration);
+        let [limit, delay] = [self.max_idle, self.stop_delay()].map(Millis::from);
         if may_stop {
             format!(
                 "{fact}; it will be stopped after {limit} without use, but no sooner than {delay} \

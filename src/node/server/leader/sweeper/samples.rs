@@ -1,16 +1,16 @@
 //! The samples that the leader has counted for each worker.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
 use metrics::gauge;
+use parking_lot::{Mutex, MutexGuard};
 use portwarden_raft::ApplyObserver;
 use portwarden_table::{
     Applied, Command, Event, InstanceName, Leader, Origin, WorkerName, WorkerPhase,
 };
-use portwarden_util::guard;
 use tokio::time::Instant;
 
 use super::evidence::{Drift, SampleContext, WorkerEvidence, attributed_gpus, orphaned};
@@ -79,7 +79,7 @@ pub(crate) struct Findings {
 
 impl Samples {
     pub(super) fn sweeps(&self) -> MutexGuard<'_, Sweeps> {
-        guard(&self.0)
+        self.0.lock()
     }
 
     /// Deletes all counts. Called when this node stops leading.

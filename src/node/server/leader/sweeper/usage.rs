@@ -11,13 +11,12 @@ use std::time::Duration;
 
 use portwarden_proto::v1;
 use portwarden_table::{
-    Allocation, GPU_OVERHEAD_BYTES, Gpu, GpuShare, HeldGpu, InstanceName, Revision, State, Worker,
-    WorkerName, WorkerPhase,
+    Allocation, GPU_OVERHEAD_BYTES, Gpu, GpuShare, HeldGpu, InstanceName, Millis, Revision, State,
+    Worker, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 
 use super::evidence::{GpuUse, excess_memory};
-use crate::leader::timer_queue::millis;
 
 /// A held GPU is marked as idle after this time without work. It exceeds the time to download and
 /// load most models.
@@ -80,7 +79,7 @@ pub(super) fn of_worker(
             let gpus = worker.gpus.iter().filter_map(|gpu| of_gpu(state, gpu, last));
             let mut gpus: Vec<_> = gpus.collect();
             gpus.sort_by_key(|gpu| gpu.index);
-            return v1::WorkerUsage { age_ms: Some(millis(age).0), gpus, ..usage };
+            return v1::WorkerUsage { age_ms: Some(Millis::from(age).0), gpus, ..usage };
         }
     };
     v1::WorkerUsage { unknown: unknown.into(), ..usage }
@@ -120,7 +119,7 @@ fn of_gpu(state: &State, gpu: &Gpu, last: &Measurement) -> Option<v1::GpuUsage> 
     let is_unused = !shares.is_empty() && seen.utilization_percent == Some(0);
     let idle_for = if is_unused { seen.idle_for } else { Duration::ZERO };
     Some(v1::GpuUsage {
-        idle_ms: millis(idle_for).0,
+        idle_ms: Millis::from(idle_for).0,
         idle: idle_for >= IDLE_MARK_DELAY,
         overused: excess_memory(gpu, seen).is_some() || holders.iter().any(|held| held.overused),
         holders,

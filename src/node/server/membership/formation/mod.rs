@@ -39,12 +39,13 @@ mod peer_service;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fail::fail_point;
 use futures::Stream;
 use futures::future::{LocalBoxFuture, join_all};
+use parking_lot::Mutex;
 use portwarden_listener::connections::{Kind, tcp_incoming};
 use portwarden_listener::tls::NodeTls;
 use portwarden_proto::peer::{self, peer_server::PeerServer};
@@ -52,7 +53,6 @@ use portwarden_raft::{
     CALL_MAX_BYTES, ClusterCell, Dial, LocalIdentity, PeerNetwork, peer_transport,
 };
 use portwarden_storage::{DataDir, Proposal, StoreError};
-use portwarden_util::guard;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -234,7 +234,7 @@ impl<'a> ClusterFinder<'a> {
                 Step::Accept(proposal) => {
                     self.data.accept_proposal(&proposal)?;
                     info!(cluster = proposal.cluster_id(), "agreed to begin a new cluster");
-                    *guard(&self.shown.proposal) = Some(proposal);
+                    *self.shown.proposal.lock() = Some(proposal);
                     continue;
                 }
                 Step::Begin => return begin(self.data),

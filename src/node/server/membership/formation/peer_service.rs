@@ -1,14 +1,14 @@
 //! The protocol between nodes, as a node without an id serves it. The node reports its state, and
 //! takes no part in Raft: it refuses all other calls.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures::stream::BoxStream;
+use parking_lot::Mutex;
 use portwarden_proto::peer::{self, peer_server::Peer};
 use portwarden_raft::LocalIdentity;
 use portwarden_storage::Proposal;
 use portwarden_table::FEATURE_LEVEL;
-use portwarden_util::guard;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::common::config::Seeds;
@@ -27,7 +27,7 @@ type Reply<T> = Result<Response<T>, Status>;
 
 impl WaitingNode {
     fn not_a_member(&self) -> &'static str {
-        match *guard(&self.proposal) {
+        match *self.proposal.lock() {
             Some(_) => "the node at this address waits until its new cluster begins",
             None => {
                 "the node at this address has an empty data directory: it joins under a new id, at \
@@ -54,7 +54,7 @@ impl Peer for WaitingNode {
             return self.refuse();
         }
 
-        let proposal = guard(&self.proposal).clone();
+        let proposal = self.proposal.lock().clone();
         let members = proposal.as_ref().map(Proposal::peers).unwrap_or_default();
         Ok(Response::new(peer::ProbeResponse {
             pristine: true,

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashSet, VecDeque};
 
 use portwarden_storage::Proposal;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::decision::{NodeState, Report, Reports, Step, after_accepting, before_accepting};
 use crate::common::config::Seeds;

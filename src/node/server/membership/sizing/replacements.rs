@@ -1,10 +1,9 @@
 //! The pending replacements of voters, which the leader reports in the status.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use portwarden_raft::NodeId;
-use portwarden_util::guard;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -24,17 +23,17 @@ impl Replacements {
     pub fn replaced_in_ms(&self) -> BTreeMap<NodeId, u64> {
         let now = Instant::now();
         let left = |at: &Instant| at.saturating_duration_since(now).as_millis();
-        let due_at = &guard(&self.0).due_at;
+        let due_at = &self.0.lock().due_at;
         due_at.iter().map(|(id, at)| (*id, left(at).try_into().unwrap_or(u64::MAX))).collect()
     }
 
     pub fn blocked(&self) -> BTreeMap<NodeId, String> {
-        guard(&self.0).blocked.clone()
+        self.0.lock().blocked.clone()
     }
 
     /// Reports a new state. Logs each blocked replacement when it appears.
     pub fn report(&self, new: Reported) {
-        let mut reported = guard(&self.0);
+        let mut reported = self.0.lock();
         for (member, why) in &new.blocked {
             if reported.blocked.get(member) != Some(why) {
                 warn!(member, why, "no spare can replace a failed voter");

@@ -301,8 +301,8 @@ impl Queue {
 }
 
 /// The workers that the claims name, without duplicates.
-pub(crate) fn named_workers(claims: &[Arc<Claim>]) -> SmallVec<[NamedWorker; 1]> {
-    let mut named_workers: SmallVec<_> =
+pub(crate) fn named_workers(claims: &[Arc<Claim>]) -> SmallVec<NamedWorker, 1> {
+    let mut named_workers: SmallVec<_, _> =
         claims.iter().map(|c| c.placement.worker().cloned()).collect();
     named_workers.sort();
     named_workers.dedup();

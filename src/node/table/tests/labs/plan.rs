@@ -1,6 +1,6 @@
 //! Generates the machines and the workload of a lab.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use crate::lab::{

@@ -2,7 +2,7 @@
 
 use itertools::Itertools as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::plan::{RunTimes, any_of};
 use super::{in_each_lab, seeds};

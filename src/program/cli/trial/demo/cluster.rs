@@ -3,7 +3,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ffi::OsStr;
 use std::time::Duration;
 
@@ -82,7 +81,7 @@ impl<'a> Cluster<'a> {
         let Err(crash) = wait_for(async || {
             self.nodes.borrow().values().try_for_each(Process::check_running)?;
             self.agent.check_running()?;
-            Ok(None::<Infallible>)
+            Ok(None::<!>)
         })
         .await;
         crash

@@ -61,8 +61,5 @@ async fn execute(file: &Path, globals: Globals) -> anyhow::Result<()> {
 }
 
 fn report(error: RunError) -> u8 {
-    to_exit_code(error).unwrap_or_else(|error| {
-        error::report(&error, Format::Table, false);
-        error::exit_code(&error)
-    })
+    to_exit_code(error).unwrap_or_else(|error| error::report(&error, Format::Table, false))
 }

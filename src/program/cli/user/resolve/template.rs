@@ -4,7 +4,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, Permissions};
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,7 +14,7 @@ use anyhow::{Context as _, ensure};
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::Serde;
 use minijinja::{AutoEscape, Environment, UndefinedBehavior, context};
-use portwarden_util::check_replaceable;
+use portwarden_util::{Publish, fill_file};
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -120,21 +120,17 @@ impl Template {
 
 /// Replaces a file atomically. It keeps its mode and, if this process may set them, its owner and
 /// group. Otherwise the program that reads it could lose access.
-fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
-    check_replaceable(file)?;
+fn replace(file: &Path, text: &str) -> io::Result<()> {
     let old = fs::metadata(file).ok();
-    let mode = Permissions::from_mode(old.as_ref().map_or(0o644, |old| old.mode() & 0o777));
-    let dir = file.parent().unwrap_or(Path::new(""));
-    let mut new = tempfile::Builder::new().permissions(mode.clone()).tempfile_in(dir)?;
-    if let Some(old) = old {
-        let _ = fchown(&new, None, Some(old.gid()));
-        let _ = fchown(&new, Some(old.uid()), None);
-        new.as_file().set_permissions(mode)?; // the umask has removed bits
-    }
-    new.write_all(text.as_bytes())?;
-    new.as_file().sync_all()?;
-    new.persist(file)?;
-    Ok(())
+    let mode = old.as_ref().map_or(0o644, |old| old.mode() & 0o777);
+    fill_file(file, mode, Publish::Replace, |new| {
+        if let Some(old) = old {
+            let _ = fchown(&*new, None, Some(old.gid()));
+            let _ = fchown(&*new, Some(old.uid()), None);
+            new.set_permissions(Permissions::from_mode(mode))?; // the umask has removed bits
+        }
+        new.write_all(text.as_bytes())
+    })
 }
 
 #[cfg(test)]

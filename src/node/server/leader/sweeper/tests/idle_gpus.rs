@@ -44,7 +44,7 @@ impl IdleScene {
             seen.idle_for =
                 if self.percent == Some(0) { seen.idle_for + INTERVAL } else { Duration::ZERO };
             seen.utilization_percent = self.percent;
-            self.scene.report_after(millis(INTERVAL).0).await;
+            self.scene.report_after(Millis::from(INTERVAL).0).await;
             self.review();
         }
     }

@@ -123,7 +123,7 @@ async fn usage_is_unknown_without_a_recent_report() {
     let lost_after = lifecycle().worker_lost_after;
     tokio::time::advance(lost_after).await;
     assert!(s.evaluate().is_err(), "a repeated sample does not count as a new one");
-    assert_eq!(usage_of(&s).age_ms, Some(millis(lost_after).0));
+    assert_eq!(usage_of(&s).age_ms, Some(Millis::from(lost_after).0));
     tokio::time::advance(Duration::from_millis(1)).await;
     is_unknown(&s, "too old");
     assert!(!usage_of(&s).agent_reports);
