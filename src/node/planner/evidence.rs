@@ -9,8 +9,8 @@ pub trait Evidence {
     /// Looks up a server that has ended without a request.
     fn failure_of(&self, name: &InstanceName) -> Option<Failure>;
 
-    /// The last report of the server's `run`. `None` if the server has no checks, or if its `run`
-    /// is older than 0.10.0.
+    /// The last report of the server's `run`. `None` if the server has no checks, or if this
+    /// leader has received no report yet.
     fn checks_of(&self, name: &InstanceName) -> Option<Checks>;
 }
 

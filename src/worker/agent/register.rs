@@ -156,11 +156,10 @@ pub async fn attempt(
     Ok(())
 }
 
-/// A leader of 0.8.0 shows a recent report only by its age.
 async fn agent_reports(client: &Client, name: &str) -> Result<bool, ClientError> {
     let request = v1::ListUsageRequest { worker: name.into(), ..Default::default() };
     let usages = client.worker_usage(request).await?.items;
-    Ok(usages.iter().any(|usage| usage.agent_reports || usage.age_ms.is_some()))
+    Ok(usages.iter().any(|usage| usage.agent_reports))
 }
 
 /// Gives the worker to a machine with a new machine id.

@@ -278,37 +278,6 @@ fn baseline_services_keep_their_servers_and_finish_their_rollout() {
     steady.runs.values_mut().for_each(Spawned::assert_running);
 }
 
-/// A leader of 0.9.0 cannot tell whether a service is abandoned. So a drain evicts its servers,
-/// whichever node receives the calls.
-#[test]
-#[ignore = "needs the baseline: scripts/upgrade-test"]
-fn baseline_leader_makes_a_drain_evict_servers() {
-    let (old, new) = (&*baseline(), Path::new(binary()));
-    let mut cluster = Cluster::prepare(3);
-    for (at, program) in [old, old, new].into_iter().enumerate() {
-        start(&mut cluster, at, program);
-    }
-    cluster.wait_until_healthy();
-    make_leader(&cluster, 0);
-    worker_here(&cluster, 16);
-
-    let lists_services = cluster.line("services").code() == 0;
-    if lists_services {
-        return; // this baseline is newer than 0.9.0
-    }
-    cluster.line("status --check").ok();
-
-    let mut scheduler = Scheduler::new(&cluster, "llm");
-    for endpoint in cluster.endpoints().split(',') {
-        scheduler.reconcile_until(&cluster, |service| progress(service).complete);
-        let drain = "--only-endpoints worker drain w --evict --reason reboot --wait --timeout 2m";
-        let drained = cluster.cli_at(endpoint, &drain.split(' ').collect_vec());
-        drained.ok();
-        assert!(drained.stderr().contains("older than 0.10.0"), "{}", drained.stderr());
-        cluster.line("worker uncordon w").ok();
-    }
-}
-
 /// Requests two servers, and starts them with the baseline's `run`.
 struct Scheduler {
     runtime: Runtime,

@@ -30,7 +30,7 @@ impl Client {
     ///
     /// - `INVALID_ARGUMENT` if the count is 0, the version is empty, or a service cannot use the
     ///   claim. [`Client::stop_service`] stops all servers.
-    /// - A [common error](Client#common-errors), also while the leader is older than 0.9.0.
+    /// - A [common error](Client#common-errors).
     pub async fn reconcile(
         &self,
         service: &str,
@@ -73,8 +73,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// A [common error](Client#common-errors). While the nodes are older than 0.10.0, it
-    /// [`is_unimplemented`](crate::ClientError::is_unimplemented).
+    /// A [common error](Client#common-errors).
     pub async fn services(&self, name: Option<&str>) -> Result<Listing<v1::Service>> {
         self.all_pages(async |page_token| {
             let name = name.unwrap_or_default().into();

@@ -3,7 +3,6 @@
 
 pub(crate) mod endpoint_error;
 pub(crate) mod kind;
-pub(crate) mod old_node;
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -13,10 +13,9 @@ use portwarden_dialer::error::causes;
 use portwarden_dialer::foreign::{GrpcOnly, grpc_only};
 use portwarden_proto::methods::{Effect, MEMBERS, Method, MethodInfo, STATUS};
 use portwarden_proto::{BytesCodec, Precondition, v1};
-use portwarden_util::guard;
 use prost::Message;
 use prost::bytes::Bytes;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::SemaphorePermit;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout};
@@ -29,7 +28,6 @@ use super::batch::{self, Command, Payload};
 use super::request_id::RequestId;
 use crate::Client;
 use crate::error::endpoint_error::EndpointErrors;
-use crate::error::old_node::{OLD_NODE, is_from_old_node};
 use crate::error::{AttemptError, ClientError, Result, classify};
 use crate::members::endpoints::NamedChannel;
 use crate::members::replaced::predecessors_in;
@@ -271,7 +269,7 @@ impl Client {
         let request_id = self.shared.request_ids.generate();
         let response =
             send_unary(method.info.path, endpoint, request, request_id, time_limit).await?;
-        decode_with_facts(response).map_err(|why| AttemptError::Uncertain { why: why.into() })
+        decode_message(response).map_err(|why| AttemptError::Uncertain { why: why.into() })
     }
 
     /// Sends a request to an endpoint, and returns the stream of its responses.
@@ -341,7 +339,7 @@ impl Client {
     /// Returns a random duration between 0.5 and 1.5 times `pause`, so that the retries of clients
     /// are not synchronised.
     pub(crate) fn jitter(&self, pause: Duration) -> Duration {
-        let mut rng = guard(&self.shared.rng);
+        let mut rng = self.shared.rng.lock();
         pause * rng.random_range(50..150) / 100
     }
 }
@@ -363,19 +361,15 @@ pub(crate) async fn send_unary(
         .await
 }
 
-fn decode<Res: Message + Default + 'static>(method: MethodInfo, response: Bytes) -> Result<Res> {
-    decode_with_facts(response).map_err(|why| match method.effect {
+fn decode<Res: Message + Default>(method: MethodInfo, response: Bytes) -> Result<Res> {
+    decode_message(response).map_err(|why| match method.effect {
         Effect::Read => ClientError::Unavailable { why: why.into(), overloaded: false },
         _ => ClientError::OutcomeUnknown { why },
     })
 }
 
-fn decode_with_facts<Res: Message + Default + 'static>(bytes: Bytes) -> Result<Res, String> {
-    match Res::decode(bytes) {
-        Ok(response) if is_from_old_node(&response) => Err(OLD_NODE.into()),
-        Ok(response) => Ok(response),
-        Err(error) => Err(format!("cannot decode the response: {error}")),
-    }
+fn decode_message<Res: Message + Default>(bytes: Bytes) -> Result<Res, String> {
+    Res::decode(bytes).map_err(|error| format!("cannot decode the response: {error}"))
 }
 
 /// Runs `call` on the connection of an endpoint and classifies its error. A timeout leaves the
@@ -502,22 +496,5 @@ mod tests {
             let error = resolve_refusal(Effect::Fenced, Some("it broke".into()), refused);
             assert_eq!(matches!(error, ClientError::Refused(_)), is_final, "{shown}");
         }
-    }
-
-    #[test]
-    fn response_without_facts_gets_the_advice_to_upgrade() {
-        let mut held = v1::Allocation::default();
-        let get = |held: &v1::Allocation| {
-            let response = v1::GetResponse { allocation: Some(held.clone()), ..Default::default() };
-            let bytes = response.encode_to_vec().into();
-            decode::<v1::GetResponse>(portwarden_proto::methods::GET.info, bytes)
-        };
-        assert!(get(&held).unwrap_err().to_string().contains("upgrade all nodes"));
-        held.set_ended();
-        get(&held).unwrap();
-
-        let status =
-            v1::StatusResponse { problems: vec!["no leader".into()], ..Default::default() };
-        decode::<v1::StatusResponse>(STATUS.info, status.encode_to_vec().into()).unwrap_err();
     }
 }

@@ -23,7 +23,6 @@ use tonic::{Code, Streaming};
 use uuid::Uuid;
 
 use crate::error::endpoint_error::EndpointErrors;
-use crate::error::old_node::{OLD_NODE, is_from_old_node};
 use crate::error::{AttemptError, classify};
 use crate::members::rotation::EndpointRotation;
 use crate::{Client, ClientError, Refused, Result};
@@ -231,7 +230,6 @@ impl Watch {
             }
             Ok(Err(status)) => Err(classify(status)),
             Ok(Ok(None)) => Err(ended("the node closed the stream".into())),
-            Ok(Ok(Some(message))) if is_from_old_node(&message) => Err(ended(OLD_NODE.into())),
             Ok(Ok(Some(message))) => Ok(self.take(message)),
         }
     }

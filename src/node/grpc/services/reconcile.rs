@@ -33,8 +33,7 @@ use super::state::Services;
 use crate::api::Context;
 use crate::errors::{self, Failure};
 
-/// The default exceeds the 30 s after which `run` marks a server that fails its checks. A `run` of
-/// 0.9.0 reports nothing else about them.
+/// The default exceeds the 30 s after which `run` marks a server that fails its checks.
 const MIN_READY_DEFAULT: Millis = Millis(60_000);
 /// Size limit for the servers in a response. The rest is smaller than the other half of the maximum
 /// response.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use portwarden_table::{Quota, WorkerPhase, check_invariants, make};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::program::Fault;
 use super::world::{self, Job, World};

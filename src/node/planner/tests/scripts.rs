@@ -57,7 +57,7 @@ enum Line {
     /// Sets the seconds for which servers load.
     Load(u64),
     /// From now on, no `run` reports its checks.
-    OldRuns,
+    LoseCheckReports,
     KillReplica(String),
     /// The replica loses its next response that has a grant.
     LoseResponse(String),
@@ -156,7 +156,7 @@ impl goldenscript::Runner for Runner {
                 replica.interval_s = every.unwrap_or(replica.interval_s);
             }
             Line::Load(seconds) => world.load_s = Some(*seconds),
-            Line::OldRuns => world.has_old_runs = true,
+            Line::LoseCheckReports => world.loses_check_reports = true,
             Line::KillReplica(name) => world.remove_replica(name),
             Line::LoseResponse(name) => {
                 world.replicas.get_mut(name).ok_or("no such replica")?.lost_responses = 1;

@@ -54,8 +54,8 @@ pub struct World {
     pub job_stream: Option<Job>,
     /// It replaces [`LOAD_S`].
     pub load_s: Option<u64>,
-    /// The `run`s report no checks, like those of 0.9.0.
-    pub has_old_runs: bool,
+    /// No report of a check reaches the leader.
+    pub loses_check_reports: bool,
     /// The steps, the starts and the ends since the last output.
     pub timeline: Vec<String>,
     /// The number of commands that calls have proposed.
@@ -516,7 +516,7 @@ impl Evidence for World {
     }
 
     fn checks_of(&self, name: &InstanceName) -> Option<crate::Checks> {
-        self.programs.get(name).filter(|_| !self.has_old_runs)?.checks()
+        self.programs.get(name).filter(|_| !self.loses_check_reports)?.checks()
     }
 }
 

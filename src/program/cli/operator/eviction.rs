@@ -5,7 +5,6 @@
 //! service that is not abandoned, unless it is forced.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError};
@@ -47,17 +46,8 @@ impl<'a> Eviction<'a> {
         let mut eviction = Eviction { client, worker, reason, drained_at, spared, printed };
         eviction.evict(&others).await?;
 
-        match eviction.evict_abandoned().await {
-            Ok(services) => services.iter().for_each(|service| eviction.print_spared(service)),
-            Err(error) if error.is_unimplemented() => {
-                output::note(
-                    "a node is older than 0.10.0, so the servers of services are evicted too, and \
-                     do not move first",
-                );
-                let servers = std::mem::take(&mut eviction.spared);
-                eviction.evict(&servers).await?;
-            }
-            Err(error) => return Err(error),
+        for service in eviction.evict_abandoned().await? {
+            eviction.print_spared(&service);
         }
         Ok(eviction)
     }
@@ -84,7 +74,7 @@ impl<'a> Eviction<'a> {
 
     /// Like [`Eviction::await_plans`], but then keeps printing new obstacles, and evicts each
     /// service that becomes abandoned.
-    pub async fn supervise(&mut self, deadline: Instant) -> Result<Infallible, ClientError> {
+    pub async fn supervise(&mut self, deadline: Instant) -> Result<!, ClientError> {
         let mut result = self.await_plans(deadline).await;
         loop {
             match result {

@@ -66,8 +66,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     exit_with(failed.into())
 }
 
-/// Returns `None` if the services are unknown. The status must also work without a quorum, and
-/// with older nodes.
+/// Returns `None` if the services are unknown. The status must also work without a quorum.
 async fn list_services(
     client: &Client,
     status: &v1::StatusResponse,
