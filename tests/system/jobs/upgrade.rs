@@ -31,7 +31,7 @@ const SERVER: &str = "--ports 1 -- python3 -m http.server {port}";
 /// to `/tmp/llm` there.
 const SERVICE: &str = r#"{
     "name": "bob/llm", "count": 2, "version": "v1", "gpuMemoryMiB": 1024, "minReadySeconds": 1,
-    "command": "sh -c 'echo $$ >/tmp/llm; exec python3 -m http.server {port}'"
+    "command": ["sh", "-c", "echo $$ >/tmp/llm; exec python3 -m http.server {port}"]
 }"#;
 
 /// Holds a port on a lease during the whole upgrade, and then uses the new cluster once more. An

@@ -39,6 +39,12 @@ enum Situation {
     SlotGrantedFromQueue,
     SlotFilledWhileAwaited,
     WaitForPredecessor,
+    SuccessorGuaranteed,
+    SuccessorGranted,
+    SuccessorRefused,
+    PlaceholderReserved,
+    MoveGranted,
+    ExemptFromQuota,
     VacancyLeft,
     VacancyExpired,
     VacancyDisplaced,
@@ -116,6 +122,11 @@ impl Coverage {
         };
         self.count_if(operator_times(after) > operator_times(before), Situation::OperatorTimeSet);
 
+        let exempt = |state: &State| {
+            state.allocations_after(None).filter(|held| held.extensions.is_exempt.is_some()).count()
+        };
+        self.count_if(exempt(after) > exempt(before), Situation::ExemptFromQuota);
+
         let longest = |state| horizons(state).fold(Millis(HOUR_MS), Millis::max);
         self.count_if(longest(after) > longest(before), Situation::HorizonGrown);
     }
@@ -156,6 +167,7 @@ impl Coverage {
             Refusal::SlotFilled { .. } => self.count(Situation::SlotAlreadyFilled),
             Refusal::SlotAwaited { .. } => self.count(Situation::SlotAlreadyAwaited),
             Refusal::ReservedForRestart { .. } => self.count(Situation::RefusalForVacancy),
+            Refusal::NoPlaceForSuccessor { .. } => self.count(Situation::SuccessorRefused),
             Refusal::AddressTaken { .. } => self.count(Situation::RefusalForOverlap),
             Refusal::Overloaded => self.count(Situation::EntryOverloaded),
             _ => {}
@@ -174,6 +186,9 @@ impl Coverage {
                 self.count_if(wait.0 > 2 * DAY_MS, Situation::GrantAfterWaitOfDays);
                 self.count_if(request.claims.len() > 1, Situation::GangGrantedFromQueue);
                 self.count_if(request.claims[0].slot.is_some(), Situation::SlotGrantedFromQueue);
+                self.count_if(request.guarantee().is_some(), Situation::SuccessorGranted);
+                let is_move = request.extensions.is_move == Some(true);
+                self.count_if(is_move, Situation::MoveGranted);
             }
             Event::Dequeued { why: Departure::SlotFilled, .. } => {
                 self.count(Situation::SlotFilledWhileAwaited)
@@ -241,9 +256,11 @@ impl Coverage {
         self.count_if(request.standing == Standing::PassedOver, Situation::PassedOver);
         self.count_if(matches!(request.status, Status::OverQuota(_)), Situation::WaitForQuota);
         self.count_if(request.status == Status::AwaitsPredecessor, Situation::WaitForPredecessor);
+        self.count_if(request.guarantee().is_some(), Situation::SuccessorGuaranteed);
 
         let Some(reservation) = request.reservation() else { return };
         self.count(Situation::Reservation);
+        self.count_if(request.is_placeholder(), Situation::PlaceholderReserved);
         self.count_if(reservation.workers().len() > 1, Situation::ReservationOnSeveralWorkers);
 
         // Only a grown horizon justifies a wait for an old holder without an end.

@@ -13,12 +13,12 @@ use super::identity::{Principal, Role, Scope};
 use super::table::make::{self, Ask, GIB};
 use super::table::{
     Allocation, CertificateRecord, Claim, Command, GpuChoice, GpuLinks, GpuShare, Holder, LeaseId,
-    Link, Millis, Origin, Phase, Placement, Policy, Quota, RequestOptions, State, StopKind, Worker,
-    WorkerIdentity, WorkerPatch, WorkerPhase, WorkerSpec,
+    Link, Millis, Origin, Phase, Placement, Policy, Quota, RequestOptions, SERVICES_LEVEL, State,
+    StopKind, Worker, WorkerIdentity, WorkerPatch, WorkerPhase, WorkerSpec,
 };
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const MINUTE_MS: u64 = 60_000;
 pub const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -33,7 +33,7 @@ const LAST_PORT: u16 = 40023;
 type Action = fn(&mut RandomLog, &State) -> Option<()>;
 
 /// The actions, each with its relative frequency.
-const ACTIONS: [(u32, Action); 22] = [
+const ACTIONS: [(u32, Action); 24] = [
     (24, RandomLog::submit_job),
     (12, RandomLog::crowd_worker),
     (14, RandomLog::start_program),
@@ -43,6 +43,8 @@ const ACTIONS: [(u32, Action); 22] = [
     (6, RandomLog::fill_slot),
     (3, RandomLog::restart_service),
     (2, RandomLog::roll_out),
+    (2, RandomLog::replace_with_guarantee),
+    (1, RandomLog::move_server),
     (1, RandomLog::replace_lost_service),
     (1, RandomLog::scale_down),
     (2, RandomLog::adopt),
@@ -249,6 +251,46 @@ impl RandomLog {
         Some(())
     }
 
+    /// Replaces a server by a successor with a guaranteed place. A placeholder sometimes waits for
+    /// that place first.
+    fn replace_with_guarantee(&mut self, state: &State) -> Option<()> {
+        let held = self.any_server_of_service(state)?;
+        let (slot, owner) = (held.occupied_slot()?, held.grant.by.as_deref()?);
+        let lease = self.any_lease(state)?;
+        let mut claim = self.renamed(slot.as_str(), &held.claim);
+        if self.one_in(2) {
+            claim = claim.gpus_alone(held.gpus.len() as u32 + 1);
+        }
+
+        let mut instead_of = None;
+        if self.one_in(2) {
+            let placeholder = self.in_extra_slot(slot.as_str(), &claim);
+            let mut options = make::waiting(lease);
+            options.extensions.is_placeholder = Some(true);
+            instead_of = Some(placeholder.name.clone());
+            self.plan_as(owner, make::submit(&[placeholder], options));
+        }
+
+        let mut replace = make::succeed(held.name().as_str(), held.token, claim, lease, 0);
+        if let Command::Replace(succession) = &mut replace {
+            succession.instead_of = instead_of;
+        }
+        self.plan_as(owner, replace);
+        Some(())
+    }
+
+    /// Requests the replacement of a server that must leave its worker.
+    fn move_server(&mut self, state: &State) -> Option<()> {
+        let held = self.any_server_of_service(state)?;
+        let (slot, owner) = (held.occupied_slot()?, held.grant.by.as_deref()?);
+        let claim = self.in_extra_slot(slot.as_str(), &held.claim).select("", Policy::Spread);
+        let mut options = make::waiting(self.any_lease(state)?);
+        options.extensions.is_move = Some(true);
+
+        self.plan_as(owner, make::submit(&[claim], options));
+        Some(())
+    }
+
     /// Loses the worker of a server, and requests a small replacement on any other one.
     fn replace_lost_service(&mut self, state: &State) -> Option<()> {
         let held = self.any_allocation(state, |held| held.occupied_slot().is_some())?;
@@ -403,7 +445,7 @@ impl RandomLog {
 
     fn stop_idle(&mut self, state: &State) -> Option<()> {
         let request = state.requests().choose(&mut self.rng)?;
-        let idle = state.allocations_after(None).map(Arc::as_ref).choose_multiple(&mut self.rng, 4);
+        let idle = state.allocations_after(None).map(Arc::as_ref).sample(&mut self.rng, 4);
         self.plan(make::stop_idle(request.name().as_str(), &idle));
         Some(())
     }
@@ -556,6 +598,11 @@ impl RandomLog {
         Claim { name: make::instance(&format!("{prefix}.{}", self.names_used)), ..claim.clone() }
     }
 
+    fn in_extra_slot(&mut self, slot: &str, claim: &Claim) -> Claim {
+        let extra = format!("{}-extra", slot.trim_end_matches("-extra"));
+        Claim { slot: Some(make::instance(&extra)), ..self.renamed(&extra, claim) }
+    }
+
     fn options(&mut self) -> RequestOptions {
         RequestOptions {
             priority: if self.one_in(5) { self.one_of([-1, 1, 2]) } else { 0 },
@@ -598,6 +645,14 @@ impl RandomLog {
         accepts: impl Fn(&Allocation) -> bool,
     ) -> Option<&'a Arc<Allocation>> {
         state.allocations_after(None).filter(|held| accepts(held)).choose(&mut self.rng)
+    }
+
+    /// Returns `None` below the feature level that has the commands for services.
+    fn any_server_of_service<'a>(&mut self, state: &'a State) -> Option<&'a Arc<Allocation>> {
+        let has_level = state.feature_level >= SERVICES_LEVEL;
+        self.any_allocation(state, |held| {
+            has_level && held.claim.adopt.is_none() && held.occupied_slot().is_some()
+        })
     }
 
     /// Plans a command of the leader or of an operator.
