@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::stream::BoxStream;
@@ -16,6 +16,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{RPCError, RaftError};
 use openraft::network::{RPCOption, RaftNetworkFactory as _, v2::RaftNetworkV2 as _};
 use openraft::raft::{AppendEntriesRequest, AppendError};
+use parking_lot::Mutex;
 use portwarden_proto::peer as proto;
 use portwarden_raft::*;
 use portwarden_runner::spawned::free_ports;
@@ -40,11 +41,11 @@ struct Recorder(Mutex<Vec<String>>);
 
 impl ApplyObserver for Recorder {
     fn applied(&self, _: &table::Origin, command: &Command, applied: &Applied, _: &[Event]) {
-        self.0.lock().unwrap().push(format!("{} {}", command.kind(), applied.revision));
+        self.0.lock().push(format!("{} {}", command.kind(), applied.revision));
     }
 
     fn installed(&self, _: &table::State) {
-        self.0.lock().unwrap().push("installed".into());
+        self.0.lock().push("installed".into());
     }
 }
 
@@ -220,6 +221,9 @@ async fn leader(nodes: &[Node]) -> usize {
 /// Writes the commands through the current leader, and returns its index in `nodes`. A new leader
 /// accepts writes only after a quorum has confirmed it, so failed writes are repeated. A command
 /// may thus be applied twice; all commands in these tests are idempotent.
+///
+/// openraft publishes its metrics after it has responded. This function waits for them, so that a
+/// test can read the leader's committed vote and its last log index there.
 async fn write(nodes: &[Node], commands: &[Command]) -> usize {
     loop {
         let place = leader(nodes).await;
@@ -231,6 +235,9 @@ async fn write(nodes: &[Node], commands: &[Command]) -> usize {
                 // The writer can read its own write on the leader.
                 assert!(node.view.table().applied >= Some(written.log_id));
                 assert_eq!(written.data.applied.len(), commands.len());
+
+                let wait = node.raft.wait(Some(TIMEOUT));
+                wait.applied_index_at_least(Some(written.log_id.index), "the write").await.unwrap();
                 return place;
             }
             Err(RaftError::APIError(_)) => {
@@ -287,9 +294,9 @@ async fn restarted_follower_catches_up() {
         assert_eq!(record.cluster_id, "cluster");
     }
     // Each node reported every command to its observer, in order, and once per start.
-    let observed = nodes[first].recorder.0.lock().unwrap().clone();
+    let observed = nodes[first].recorder.0.lock().clone();
     assert!(observed.len() >= samples::plain().len() + 2);
-    assert_eq!(*nodes[2].recorder.0.lock().unwrap(), observed);
+    assert_eq!(*nodes[2].recorder.0.lock(), observed);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -337,7 +344,7 @@ async fn new_member_receives_a_snapshot() {
     one.raft.add_learner(2, member(&two), true).await.unwrap();
     two.caught_up(one).await;
     assert_eq!(two.digest(), one.digest());
-    assert_eq!(two.recorder.0.lock().unwrap()[0], "installed");
+    assert_eq!(two.recorder.0.lock()[0], "installed");
     assert_eq!(two.view.table().membership.membership().nodes().count(), 2);
 
     // The snapshot survives a restart.
@@ -406,7 +413,9 @@ async fn node_stops_at_an_unknown_feature_level() {
     let known = table::FEATURE_LEVEL;
     raft.client_write(raise(known)).await.unwrap();
     assert!(raft.client_write(raise(known + 1)).await.is_err());
-    let stopped = raft.metrics().borrow_watched().running_state.clone().unwrap_err().to_string();
+    let wait = raft.wait(Some(TIMEOUT));
+    let metrics = wait.metrics(|now| now.running_state.is_err(), "the stop").await.unwrap();
+    let stopped = metrics.running_state.unwrap_err().to_string();
     let why =
         format!("the cluster has feature level {}, this build supports up to {known}", known + 1);
     assert!(stopped.contains(&why), "{stopped}");
