@@ -936,19 +936,19 @@ class Listing(list[T]):
 
 def decode(cls: type[T], message: Mapping[str, Any]) -> T:
     """Converts a message in protobuf JSON to a data class. Unknown fields are ignored."""
-    values = {}
-    for name, key, convert in _fields(typing.cast(Any, cls)):
-        value = message.get(key)
-        if value is not None:
+    fields, values = _fields(typing.cast(Any, cls)), {}
+    for key, value in message.items():
+        if value is not None and key in fields:
+            name, convert = fields[key]
             values[name] = convert(value) if convert else value
     return cls(**values)
 
 
 @functools.cache
-def _fields(cls: Any) -> list[tuple[str, str, Callable[[Any], Any] | None]]:
-    """Returns the name, the key in JSON and the converter of each field."""
+def _fields(cls: Any) -> dict[str, tuple[str, Callable[[Any], Any] | None]]:
+    """Returns the name and the converter of each field, by its key in JSON."""
     hints = typing.get_type_hints(cls)
-    return [(name, _camel_case(name), _converter(hint)) for name, hint in hints.items()]
+    return {_camel_case(name): (name, _converter(hint)) for name, hint in hints.items()}
 
 
 def _camel_case(name: str) -> str:
@@ -966,7 +966,7 @@ def _converter(hint: Any) -> Callable[[Any], Any] | None:
     if origin is dict and arguments[0] is int:
         return lambda items: {int(key): value for key, value in items.items()}
     if origin is dict:
-        return dict  # a copy, because several calls can share one response
+        return dict
     if origin in (typing.Union, UnionType):
         return _converter(arguments[0])
     if is_dataclass(hint):

@@ -85,7 +85,8 @@ class AsyncSession(Session):
             total=limits.total if limits.total < math.inf else None,
             connect=limits.wait,
             sock_connect=2 * CONNECT_TIMEOUT if server.tls else CONNECT_TIMEOUT,
-            sock_read=limits.wait,
+            # This timer restarts with each read, so it is only set where it can expire first.
+            sock_read=limits.wait if limits.wait < limits.total else None,
             ceil_threshold=math.inf,  # aiohttp would round a limit of 5 s or more up
         )
 
