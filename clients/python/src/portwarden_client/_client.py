@@ -85,7 +85,8 @@ class Client:
     - `ca`: the file with the certificate of the CA, for TLS.
     - `token` or `token_file`: the access token.
     - `cert` and `key`: a client certificate, instead of a token.
-    - `timeout`: the limit for one call with all its retries, in seconds. See `with_timeout`.
+    - `timeout`: the limit for one call with all its lookups and retries, in seconds. A listing has
+      this time for each page. See `with_timeout`.
     - `members_dir`: a directory in which the client saves the members of the cluster. After a
       restart, it finds them there if none of its `endpoints` answers. It also saves the ids of
       replaced clusters there, so that it still refuses them after a restart.
