@@ -58,6 +58,10 @@ def listen(port: int, host: str = "0.0.0.0", *, health: Checks | None = None) ->
     else:
         # The descriptor stays open without the object.
         listener.detach()
+    record(port)
+
+
+def record(port: int) -> None:
     with open(os.environ["BOUND_PORTS"], "a") as file:
         file.write(f"{port}\n")
 
@@ -116,8 +120,22 @@ def vllm_rank() -> None:
 
 
 def sglang(arguments: Sequence[str]) -> None:
-    given = parse(arguments, "--model-path=PATH", "--host=A", "--port=N", "--nccl-port=N")
-    listen_as_store(given.nccl_port)
+    """SGLang 1.0.1: `PortArgs` in `srt/server_args.py`, and `data_parallel_controller.py`."""
+    ports = ["--port=N", "--nccl-port=N", "--dist-init-addr=A"]
+    sizes = ["--tp-size=N", "--attn-dp-size=N"]
+    given = parse(arguments, "--model-path=PATH", "--host=A", *ports, *sizes)
+    host, _, dist = (given.dist_init_addr or "127.0.0.1:").rpartition(":")
+    if (given.attn_dp_size or 1) > 1:
+        first = int(dist) if dist else given.port + 233
+        handshake = (int(dist) if dist else given.port) + 13
+        # SGLang binds these ports only for a moment.
+        for port in (given.nccl_port, first + 4, handshake):
+            if dist or port != given.nccl_port:
+                socket.create_server((host, port)).close()
+                record(port)
+        for offset in (1, 2, 5, 6):
+            listen(first + offset, host)
+    listen_as_store(int(dist) if dist else given.nccl_port)
     listen(given.port, given.host, health={"/health": None})
 
 

@@ -62,9 +62,11 @@ class Host:
         }
 
     @contextmanager
-    def running(self, recipe: str, language: str, number: int) -> Iterator[str]:
-        """Runs a recipe until the end of the block. Returns the name of its instance."""
-        code = RECIPES[recipe][language]
+    def running(
+        self, recipe: str, language: str, number: int, code: str | None = None
+    ) -> Iterator[str]:
+        """Runs a recipe or its variant `code` during the block. Returns its instance's name."""
+        code = code or RECIPES[recipe][language]
         match = re.search(r'(?:portwarden run |Claim\(")([a-z-]+)-0\b', code)
         assert match is not None, code
         name = f"{match[1]}-{number}"
@@ -143,9 +145,10 @@ def test_two_instances_run_on_one_host(host: Host, recipe: str, language: str) -
 
         def all_listen() -> bool:
             bound = set(host.bound_ports())
-            # vLLM keeps ten ports for its ranks, and uses two of them.
+            # vLLM's ranks and SGLang use only two of their ports here.
             enough = {
-                name: 2 if name.startswith("ranks-") else len(granted[name]) for name in names
+                name: 2 if name.startswith(("ranks-", "sglang-")) else len(granted[name])
+                for name in names
             }
             return all(len(granted[name] & bound) == enough[name] for name in names)
 
@@ -160,6 +163,19 @@ def test_two_instances_run_on_one_host(host: Host, recipe: str, language: str) -
     assert not host.client.allocations()
     for port in bound:
         socket.create_server(("", port)).close()
+    wait_for(lambda: host.free_ports() == len(PORTS), "all ports are free again")
+
+
+def test_sglang_with_data_parallel_attention_binds_only_its_own_ports(host: Host) -> None:
+    code = RECIPES["SGLang"]["sh"].replace("--gpus 1", "--gpus 2")
+    code = f"{code.rstrip()} --tp-size 2 --attn-dp-size 2"
+    with ExitStack() as stack:
+        for number in (0, 1):
+            host.bound.unlink(missing_ok=True)
+            name = stack.enter_context(host.running("SGLang", "sh", number, code))
+            granted = {port.number for port in host.client.get(name).ports}
+            assert set(host.bound_ports()) <= granted
+            assert host.cluster.run("resolve", name), "discovery lists the server"
     wait_for(lambda: host.free_ports() == len(PORTS), "all ports are free again")
 
 
