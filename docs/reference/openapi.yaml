@@ -204,7 +204,6 @@ paths:
           about 20 s, so each replica must call more often than that.
 
         The order of the steps and their delays can change between versions. Idempotent: after any error, call again.
-        UNIMPLEMENTED while this node or the leader is older than 0.9.0.
 
         Role: `scheduler`.
       operationId: Allocator_Reconcile
@@ -614,7 +613,7 @@ paths:
         Tells the leader for how long a server of a service has passed all its health checks. `portwarden run` calls this
         every few seconds, and Reconcile uses it for `min_ready_ms`. It changes nothing in the table, and writes no log entry.
 
-        NOT_FOUND unless the allocation exists, and the caller may change it. UNIMPLEMENTED on a node older than 0.10.0.
+        NOT_FOUND unless the allocation exists, and the caller may change it.
 
         Role: `scheduler`.
       operationId: Allocator_ReportChecks
@@ -779,7 +778,6 @@ paths:
 
         A service is listed while it has a server that was not asked to stop, or a caller has wanted one in the last 5 minutes.
         Only the leader responds, because the wanted state is in its memory. Each page shows the moment at which it was built.
-        UNIMPLEMENTED while this node or the leader is older than 0.10.0.
 
         Role: `reader`.
       operationId: Allocator_ListServices
@@ -2636,7 +2634,7 @@ components:
         summary:
           allOf:
           - $ref: '#/components/schemas/ErrorSummary'
-          description: The code and the details, for clients without protobuf. A node of 0.8.0 omits it.
+          description: The code and the details, for clients without protobuf.
     BatchRequest:
       type: object
       additionalProperties: false

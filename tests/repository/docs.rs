@@ -62,10 +62,9 @@ fn dependencies_page_lists_every_dependency() {
     let declared = manifest["workspace"]["dependencies"].as_table().unwrap().keys();
     let used: BTreeSet<String> =
         declared.filter(|name| !name.starts_with("portwarden-")).cloned().collect();
-    let listed: BTreeSet<String> = rows(&read("docs/internals/dependencies.md"))
-        .into_iter()
-        .map(|row| row[0].clone())
-        .collect();
+    let page = read("docs/internals/dependencies.md");
+    let (crates, _) = page.split_once("\n## ").expect("the list of crates comes first");
+    let listed: BTreeSet<String> = rows(crates).into_iter().map(|row| row[0].clone()).collect();
     assert_eq!(used, listed);
 }
 

@@ -230,8 +230,8 @@ pub struct Leader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Encode, BorrowDecode)]
 pub struct Millis(pub u64);
 
-/// Shows a span such as `2days 1h 30s`. The table stores this text in the reasons of stops, so it is
-/// a part of the digest, and must never change. That is why no library formats it.
+/// Shows a span such as `2days 1h 30s`. The table stores this text in the reasons of stops, so it
+/// is a part of the digest, and must never change. That is why no library formats it.
 impl fmt::Display for Millis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// The milliseconds of each unit, its name, and its plural. A year has 365.25 days, and a
