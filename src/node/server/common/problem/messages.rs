@@ -443,6 +443,22 @@ impl From<Problem> for v1::Problem {
                 "`portwarden gpus --all` shows the processes of each GPU, and `portwarden doctor` \
                  on the worker checks the drivers.",
             ),
+            Problem::GrantsLost { worker, count, name, pid } => {
+                let others = match count {
+                    1 => String::new(),
+                    _ => format!("; that worker has {count} such programs"),
+                };
+                message(
+                    Kind::GrantLost,
+                    of_worker(&worker),
+                    format!(
+                        "process {pid} on worker {worker} runs with the grant {name}, which the \
+                         backup lacks, so its ports and GPUs are withheld{others}"
+                    ),
+                    "A `run` claims its grant again once it has valid credentials. Record another \
+                     program with `portwarden adopt`, or end it.",
+                )
+            }
 
             Problem::AllocationsLinger { count, holder, reason, is_asked_to_end } => {
                 let Holder { name, worker, .. } = holder;
@@ -490,6 +506,16 @@ impl From<Problem> for v1::Problem {
                     format!("End that process on the worker, for example with `kill {pid}`."),
                 )
             }
+            Problem::KeptByProcess { holder: Holder { name, owner, worker }, pid } => message(
+                Kind::AllocationKeptByProcess,
+                of_allocation(&name, &worker),
+                format!(
+                    "{name} of {owner} has not started in time or no longer serves, and process \
+                     {pid} keeps its ports and GPUs on worker {worker}"
+                ),
+                "Its scheduler was asked to end it. If that does not happen, end the process on \
+                 the worker.",
+            ),
             Problem::EndsUnprovable { first, others, has_more } => message(
                 Kind::AllocationEndUnproven,
                 Some(Subject { allocation: Some(first.to_string()), ..Subject::default() }),

@@ -229,6 +229,13 @@ pub(crate) enum Problem {
         worker: WorkerName,
         what: String,
     },
+    /// Live programs on one worker show `count` grants that a restore has lost.
+    GrantsLost {
+        worker: WorkerName,
+        count: u64,
+        name: InstanceName,
+        pid: u32,
+    },
 
     // The allocations and the accounts.
     AllocationsLinger {
@@ -241,6 +248,11 @@ pub(crate) enum Problem {
     /// Only orphaned processes remain of `count` allocations on one worker.
     OrphansRemain {
         count: u64,
+        holder: Holder,
+        pid: u32,
+    },
+    /// Only a process with the allocation's variables keeps it from being reclaimed.
+    KeptByProcess {
         holder: Holder,
         pid: u32,
     },
