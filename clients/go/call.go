@@ -125,6 +125,9 @@ func callInLane[T any](ctx context.Context, c *Client, lane lane, method string,
 		if last.outcome == refused || (inDoubt && effect == once) || !waitToRetry(ctx, last.status.RetryAfter, isRoundOver) {
 			break
 		}
+		if isRoundOver {
+			c.switchIfGone(ctx)
+		}
 	}
 	return response, inDoubt, callError(last, inDoubt, errors.Join(append(causes, ctx.Err())...))
 }
@@ -169,7 +172,7 @@ func attempt[T any](ctx context.Context, c *Client, index int64, lane lane, meth
 	defer cancel()
 
 	pool := c.endpoints[index].connections()
-	response, failed := decode[T](c.post(attemptCtx, pool, lane, method, body))
+	response, failed := decode[T](c.postToOwnCluster(attemptCtx, pool, lane, method, body))
 	isCutShort := errors.Is(ctx.Err(), context.Canceled) || left < shortestSilence
 	if failed == nil || failed.outcome == refused || isCutShort {
 		return response, failed

@@ -53,8 +53,8 @@ type Config struct {
 	// Timeout limits each call with all its attempts, and each page of a listing. The default is 10 s.
 	Timeout time.Duration
 
-	// StateDir is a directory on a persistent disk. After a restore, the client refuses the nodes of
-	// the replaced cluster. With this directory, it still does so after its own restart.
+	// StateDir is a directory on a persistent disk. The client stays with its cluster, and refuses
+	// one that a restore has replaced. With this directory, it still does so after its own restart.
 	StateDir string
 }
 
@@ -68,6 +68,7 @@ type Client struct {
 	timeout   time.Duration
 	tokenFile string
 	replaced  *replacedClusters
+	affinity  *affinity
 
 	// revision is the newest revision that the client has recorded, or 0.
 	revision    atomic.Uint64
@@ -101,6 +102,7 @@ func New(config Config) (*Client, error) {
 		timeout:   cmp.Or(config.Timeout, defaultTimeout),
 		tokenFile: config.TokenFile,
 		replaced:  replaced,
+		affinity:  loadAffinity(config.StateDir, endpoints),
 	}
 	for lane, limit := range requestsMax {
 		client.inFlight[lane] = make(chan struct{}, limit)

@@ -76,6 +76,7 @@ type endpoint struct {
 // pool has the connections that an endpoint has opened since its last failure.
 type pool struct {
 	url        string
+	isSocket   bool
 	transports [laneCount]*http.Transport
 	tls        *tls.Config
 	// address is the IP address of the newest connection.
@@ -225,7 +226,7 @@ func (e *endpoint) newPool(settings *tls.Config) *pool {
 	}
 
 	if path, isSocket := strings.CutPrefix(e.name, unixScheme); isSocket {
-		p.url = "http://localhost"
+		p.url, p.isSocket = "http://localhost", true
 		dial = func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return (&net.Dialer{Timeout: connectTimeout}).DialContext(ctx, "unix", path)
 		}

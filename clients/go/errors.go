@@ -43,7 +43,9 @@ var (
 
 // These keys of [Error.Metadata] are the ones that the client reads.
 const (
+	keyEndpoint        = "endpoint"
 	keyKeptFor         = "kept_for"
+	keyOtherCluster    = "other_cluster"
 	keyReplacedCluster = "replaced_cluster"
 	keyRevision        = "revision"
 )

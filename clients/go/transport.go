@@ -50,6 +50,9 @@ func (c *Client) post(ctx context.Context, node *pool, lane lane, method string,
 	if id := failed.status.Metadata[keyReplacedCluster]; id != "" {
 		failed.cause = errors.New(c.replaced.describeRefusal(id))
 	}
+	if id := failed.status.Metadata[keyOtherCluster]; id != "" {
+		failed.cause = c.affinity.recordRefusal(id)
+	}
 	return nil, failed
 }
 
@@ -68,6 +71,9 @@ func (c *Client) newRequest(ctx context.Context, node *pool, method string, body
 	request.Header.Set("Sec-Portwarden-Client", "1")
 	if ids := c.replaced.header(); ids != "" {
 		request.Header.Set(replacedHeader, ids)
+	}
+	if id := c.affinity.cluster().id; id != "" {
+		request.Header.Set(clusterHeader, id)
 	}
 
 	token, err := readToken(c.tokenFile)

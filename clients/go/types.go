@@ -434,5 +434,11 @@ type membersRequest struct {
 }
 
 type membersResponse struct {
-	Caller string `json:"caller"`
+	Caller    string   `json:"caller"`
+	ClusterID string   `json:"clusterId"`
+	Members   []member `json:"members"`
+}
+
+type member struct {
+	Endpoint string `json:"endpoint"`
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
 import time
 from contextlib import nullcontext
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 from conftest import Connect
 from driver import Result
 from network import ErrorPage, Relay, nginx, wait_for
-from nodes import READY_TIMEOUT, Cluster
+from nodes import BINARY, READY_TIMEOUT, Cluster
 from portwarden_client import Claim, Client
 
 SHORT_TIMEOUT = 3
@@ -293,6 +294,65 @@ def test_replaced_cluster_is_refused_at_the_address_of_its_successor(
 
     file.unlink()
     assert connect(cluster.endpoints).call("list") == Result("listed", "0")
+
+
+# An unrelated cluster.
+
+
+def start_anew(cluster: Cluster, id: int) -> None:
+    """Replaces a node by the founder of an empty cluster, which has a worker `gpu1` too."""
+    cluster.kill(id)
+    shutil.rmtree(cluster.directory / str(id))
+    # At another peer address, the founder gets no calls from its former members.
+    cluster._peers = {id: cluster._reserve_address()}
+    cluster.start(id)
+
+    register = ["worker", "register", "gpu1", "--address=10.0.0.7", "--range=web=40000-40999"]
+    only_founder = [f"--endpoints={cluster.endpoints[id - 1]}", "--only-endpoints"]
+    command = [BINARY, *only_founder, f"--timeout={READY_TIMEOUT}s", *register]
+    subprocess.run(command, env=cluster._environment(), check=True)
+
+
+@with_three_nodes
+def test_client_stays_with_its_cluster_until_that_is_gone(
+    cluster: Cluster, connect: Connect
+) -> None:
+    client = connect(cluster.endpoints)
+    assert client.call("allocate", "first").word == "granted"
+
+    start_anew(cluster, 1)
+    for staying in client, connect(cluster.endpoints):
+        assert staying.call("list") == Result("listed", "1")
+
+    # Silence proves nothing.
+    cluster.kill(2)
+    cluster.pause(3)
+    for staying in client, connect(cluster.endpoints):
+        assert staying.call("allocate", "second", SHORT_TIMEOUT).word in ("unavailable", "unknown")
+
+    # With all other ports closed on loopback, this is a playground that was started anew.
+    cluster.kill(3)
+    for switching in connect(cluster.endpoints), client:
+        assert switching.call("list") == Result("listed", "0")
+
+
+@with_three_nodes
+def test_client_of_one_endpoint_refuses_a_second_cluster_there(
+    cluster: Cluster, connect: Connect, tmp_path: Path
+) -> None:
+    client = connect(cluster.endpoints[:1])
+    assert client.call("allocate", "first").word == "granted"
+    wait_for(lambda: list(tmp_path.glob("state/*.members")), "the members are saved")
+    [file] = tmp_path.glob("state/*.members")
+
+    cluster.pause(2)
+    cluster.pause(3)
+    start_anew(cluster, 1)
+    for staying in client, connect(cluster.endpoints[:1]):
+        assert staying.call("list", timeout=SHORT_TIMEOUT).word == "unavailable"
+
+    file.unlink()
+    assert connect(cluster.endpoints[:1]).call("list") == Result("listed", "0")
 
 
 # A proxy in between.
