@@ -1,5 +1,6 @@
 //! Setting up, monitoring and upgrading a cluster.
 
+mod aliases;
 mod first_year;
 mod hanging_mounts;
 mod machines;

@@ -4,6 +4,8 @@
 //! `register` and `apply -f` replace its whole description, `apply NAME` only the fields that have
 //! a flag. Allocations on the worker stay in both cases.
 
+mod aliases;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::ArgGroup;
@@ -391,14 +393,18 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.admin_client().await?;
     let response = match args {
         Args::Register(Register { name, spec }) => {
-            client.worker_register(&name, spec.spec()?).await
+            let spec = spec.spec()?;
+            aliases::check_registration(&client, &[(name.clone(), spec.clone())]).await?;
+            client.worker_register(&name, spec).await
         }
         Args::Apply(Apply { name: Some(name), spec, cleared, .. }) => {
             let fields = spec.fields(&cleared);
             if fields.is_empty() {
                 return Err(usage("nothing to change: pass a flag such as --label or --range"));
             }
-            client.worker_update(&name, spec.spec()?, fields).await
+            let spec = spec.spec()?;
+            aliases::check_update(&client, &name, &spec, &fields).await?;
+            client.worker_update(&name, spec, fields).await
         }
         Args::Apply(Apply { file, .. }) => {
             return apply_file(&client, &file.unwrap_or_default(), globals.output).await;
@@ -715,6 +721,8 @@ async fn apply_file(client: &Client, file: &str, format: Format) -> anyhow::Resu
     if specs.is_empty() {
         return Err(usage(format!("{file}: the file contains no workers")));
     }
+    aliases::check_registration(client, &specs).await?;
+
     let all = specs.len();
     let mut workers = Vec::with_capacity(all);
     for (name, spec) in specs {
