@@ -248,7 +248,16 @@ const BLOCKING_WORK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the program: parses its arguments, runs the subcommand, and returns the exit code.
 pub fn main() -> ExitCode {
-    let cli = match parse_command_line(std::env::args_os().collect()) {
+    let words: Vec<_> = std::env::args_os().collect();
+    let code = execute(words.clone());
+    if code != ExitCode::SUCCESS {
+        user::hold::fail_eval(&Cli::command(), &words, code);
+    }
+    code
+}
+
+fn execute(words: Vec<OsString>) -> ExitCode {
+    let cli = match parse_command_line(words) {
         Ok(cli) => cli,
         Err(code) => return code,
     };

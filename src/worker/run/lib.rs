@@ -156,6 +156,13 @@ pub async fn variables_of_hold(client: &Client, held: &v1::Allocation) -> Vec<(S
     env
 }
 
+/// The variables that hide all GPUs from a program.
+pub fn hiding_variables() -> Vec<(String, String)> {
+    let mut env = program::environment(&Default::default(), false, gpu_names::Indexes::Nowhere);
+    env.retain(|(key, _)| key.ends_with("_VISIBLE_DEVICES"));
+    env
+}
+
 /// Acquires a hold, or finds the caller's hold with this name. No process has to keep it alive.
 pub async fn hold(client: &Client, mut spec: GrantSpec) -> Result<v1::Allocation, RunError> {
     // The caller may have a token in place of a Unix account, and a hold has no process that shows

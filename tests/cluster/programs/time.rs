@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use portwarden_probes::stand_in::StandIn;
-use portwarden_runner::cli::binary;
+use portwarden_runner::cli::{CliOutput, binary};
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::gpus::{UNUSED_GPU, one_gpu, one_watched_gpu, run_on_gpu};
 use portwarden_runner::spawned::{Spawned, child_of, is_running, send};
@@ -121,6 +121,31 @@ fn hold_waits_prints_its_variables_and_ends_once_it_is_unused() {
 
     cluster.line("update ide --time 1s").ok();
     assert_eq!(run_on_gpu(&cluster, "next", "true").ended(), 0);
+}
+
+#[test]
+fn failed_hold_fails_its_eval_and_leaves_the_shell_without_gpus() {
+    let cluster = one_gpu();
+    cluster.line("hold --name other --worker w --gpus 1").ok();
+    let shell = |script: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", script, binary()]).env("PORTWARDEN_ENDPOINTS", cluster.endpoints());
+        CliOutput::of(&[script], shell.env("CUDA_VISIBLE_DEVICES", "0"))
+    };
+    let unreachable = "--endpoints 127.0.0.1:1 --only-endpoints hold --worker w --gpus 1";
+    for (command, code) in [
+        ("$0 hold --worker w --gpus 1 --wait 0s", 5),
+        ("$0 hold --worker w --gpus one", 2),
+        ("$0 --no-such-flag hold", 2),
+        (&format!("$0 {unreachable} --wait 0s --timeout 1s"), 6),
+    ] {
+        let eval = format!(r#"eval "$({command})""#);
+        let strict = shell(&format!("set -e; {eval}; echo trains"));
+        assert_eq!((strict.code(), &*strict.stdout()), (code, ""), "{}", strict.stderr());
+        let lenient = shell(&format!("{eval}; echo $? GPUs: ${{CUDA_VISIBLE_DEVICES-all}}"));
+        assert_eq!(lenient.stdout(), format!("{code} GPUs:\n"), "{command}");
+    }
+    assert_eq!(cluster.line("hold --worker w --gpus 1 --wait 0s -o json").stdout(), "");
 }
 
 #[test]

@@ -3,6 +3,9 @@
 //!
 //! A hold is a `BOUND` allocation without a lease. No process has to keep it alive.
 
+use std::ffi::OsString;
+use std::io::{self, IsTerminal as _};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use itertools::Itertools as _;
@@ -10,6 +13,8 @@ use portwarden_client::Client;
 use portwarden_enforce::is_enforced;
 use portwarden_proto::v1;
 use portwarden_run as run;
+use portwarden_run::RunError;
+use portwarden_run::signals::Signals;
 use portwarden_table::InstanceName;
 
 use crate::error::exit_with;
@@ -34,6 +39,7 @@ const WAITING_LEASE_TTL: Duration = Duration::from_secs(30);
 The command waits for its turn, prints the variables that `run` would set, and
 returns. To set them in your shell:
   eval \"$(portwarden hold --gpus 1 --time 2h)\"
+After an error, that `eval` fails too, and hides all GPUs from your shell.
 
 A hold ends after --time or `portwarden stop`, as soon as the worker's agent
 sees that its GPUs are unused. Under `up --enforce`, your processes that still
@@ -59,11 +65,23 @@ pub struct Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     start_log(&Default::default())?;
-    globals.wait_for_up(args.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
-    let client = globals.patient_client()?;
+    let connect = async {
+        globals.wait_for_up(args.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
+        let client = globals.patient_client()?;
+        let user = account::user(&globals, &client).await?;
+        anyhow::Ok((client, user))
+    };
+    // The default action of a signal would end this process before `fail_eval`.
+    let mut signals = Signals::listen()?;
+    let (client, user) = tokio::select! {
+        connected = connect => connected?,
+        signal = signals.next_termination() => {
+            return exit_with(to_exit_code(RunError::Stopped(signal))?);
+        }
+    };
 
     let name = args.name.unwrap_or_else(|| generated_name("hold".as_ref()));
-    let full_name = account::user(&globals, &client).await?.name_for_claim(&name);
+    let full_name = user.name_for_claim(&name);
     let claim = args.claim.or_worker(|| globals.own_worker())?.claim(full_name)?;
     let claim = v1::Claim { program: "hold".into(), ..claim };
     let held = match run::hold(&client, args.rank.grant(claim, args.wait, WAITING_LEASE_TTL)).await
@@ -73,10 +91,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     };
 
     let variables = run::variables_of_hold(&client, &held).await;
-    output::print(globals.output, &output::Allocation(&held), || {
-        let quoted = |value: &str| value.replace('\'', r"'\''");
-        variables.iter().map(|(key, value)| format!("export {key}='{}'", quoted(value))).join("\n")
-    })?;
+    output::print(globals.output, &output::Allocation(&held), || exports(&variables))?;
 
     let time = held.remaining_ms.map(|ms| format!(", for {}", output::duration(ms)));
     let summary = run::summary(&held);
@@ -105,6 +120,29 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         ));
     }
     Ok(())
+}
+
+fn exports(variables: &[(String, String)]) -> String {
+    let quoted = |value: &str| value.replace('\'', r"'\''");
+    variables.iter().map(|(key, value)| format!("export {key}='{}'", quoted(value))).join("\n")
+}
+
+/// Makes `eval "$(portwarden hold …)"` fail too, if the failed command line `words` is a `hold`.
+///
+/// `eval` ignores the exit code, so the output needs a command that fails. A subshell keeps it from
+/// closing the user's shell. A shell without `set -e` then continues, and must see no GPU.
+///
+/// The words are not parsed, because the error may be that they are invalid.
+pub(crate) fn fail_eval(program: &clap::Command, words: &[OsString], code: ExitCode) {
+    let subcommand = words.iter().skip(1).find_map(|word| program.find_subcommand(word));
+    let line = words.iter().map(|word| word.display()).join(" ").replace('=', " ");
+    let is_json = [" -o json", " -ojson", " --output json"].iter().any(|flag| line.contains(flag));
+    let is_hold = subcommand.is_some_and(|command| command.get_name() == "hold");
+    if is_hold && !is_json && !io::stdout().is_terminal() {
+        let code = (1..=u8::MAX).find(|number| ExitCode::from(*number) == code).unwrap_or(1);
+        // If stdout is closed, the exit code still reports the failure.
+        let _ = output::emit(&format!("{}\n(exit {code})\n", exports(&run::hiding_variables())));
+    }
 }
 
 /// Whether the agent has reported that it cannot see who uses one of the GPUs. If that is unknown,
