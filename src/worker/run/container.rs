@@ -39,6 +39,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::child::{Child, ChildEvent, Program, start};
+use crate::engine_calls::{self, ENGINES};
 use crate::signals::{Received, TERMINATING};
 
 /// Shortest and longest pause between two checks of a container whose client has ended.
@@ -50,8 +51,6 @@ const SHARE_PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Longest wait for the output of `inspect`, which hangs together with the daemon of its engine.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CIDFILE: &str = "cid";
-/// Container engines that support `inspect --format {{.Id}}`.
-const ENGINES: [&str; 3] = ["docker", "podman", "nerdctl"];
 /// These engines name the cgroup of a container by its id, after one of these prefixes.
 const CGROUP_PREFIXES: [&str; 4] = ["", "docker-", "libpod-", "nerdctl-"];
 /// The errors of these engines for a container that does not exist, in lower case.
@@ -181,10 +180,11 @@ fn container(id: &str) -> Option<Handle> {
     is_id.then(|| Handle::Container(id.into()))
 }
 
-/// The engine that can look up a container: the program itself if it is an engine, else Docker.
-fn engine(program: &OsStr) -> OsString {
-    let name = Path::new(program).file_name().and_then(OsStr::to_str).unwrap_or_default();
-    if ENGINES.contains(&name) { program.into() } else { ENGINES[0].into() }
+/// The engine that can look up a container: the one that the command calls, else Docker.
+fn engine(program: &OsStr, args: &[OsString]) -> OsString {
+    let command = [program].into_iter().chain(args.iter().map(OsString::as_os_str));
+    let call = engine_calls::in_command(command).into_iter().next();
+    call.map_or_else(|| ENGINES[0].into(), |call| call.engine.into())
 }
 
 /// With `hidepid`, a process that has changed its user appears only among its parent's children.
@@ -227,7 +227,7 @@ impl Running {
         let dir = how.is_some().then(create).transpose()?;
 
         let program = program(dir.as_ref().map(|dir| dir.path().join(CIDFILE)).as_deref())?;
-        let engine = engine(&program.path);
+        let engine = engine(&program.path, &program.args);
         Ok(Running {
             process: start(program)?,
             host,
@@ -436,10 +436,13 @@ mod tests {
 
     #[test]
     fn container_is_looked_up_with_the_engine_of_the_command() {
-        for (program, asked) in
-            [("/usr/bin/podman", "/usr/bin/podman"), ("nerdctl", "nerdctl"), ("sudo", "docker")]
-        {
-            assert_eq!(engine(OsStr::new(program)), asked);
+        for (command, asked) in [
+            ("/usr/bin/podman run", "/usr/bin/podman"),
+            ("env A=b nerdctl start", "nerdctl"),
+            ("./start.sh", "docker"),
+        ] {
+            let words: Vec<_> = command.split(' ').map(OsString::from).collect();
+            assert_eq!(engine(&words[0], &words[1..]), asked);
         }
     }
 

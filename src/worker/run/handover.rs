@@ -58,5 +58,5 @@ fn check(allocation: &v1::Allocation, job: &JobSpec, token: u64) -> Result<(), S
     if Probe::of(job).is_some() && allocation.ports.is_empty() {
         return Err("it has no port for --ready; request one in its claim".into());
     }
-    job.check_placeholders()
+    job.check_commands()
 }

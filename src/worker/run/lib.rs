@@ -19,7 +19,8 @@
 //! - A port is in use: `run` reports the conflict, and tries the next port. From the second
 //!   conflict on, it reports all ports in use ([`ports::list_in_use`]). [`supervisor`] has the rule
 //!   for a program that was already started.
-//! - The program is the client of a container engine, such as `docker run`: see [`container`].
+//! - The program is the client of a container engine, such as `docker run`: see [`container`],
+//!   and [`container_check`] for the commands that are refused.
 //! - `run` receives SIGTERM: the instance leaves service discovery before the program gets the
 //!   signal ([`drain`]).
 //! - The allocation is preempted: `run` stops the program. With [`JobSpec::requeue`], it starts
@@ -42,8 +43,10 @@
 mod acquire;
 mod child;
 mod container;
+mod container_check;
 mod deadlines;
 mod drain;
+mod engine_calls;
 mod error;
 mod freeze;
 mod gang;
@@ -64,6 +67,7 @@ mod ranks;
 mod readiness;
 mod remains;
 mod reuse;
+mod shell;
 pub mod signals;
 mod spec;
 mod supervisor;

@@ -105,9 +105,11 @@ pub struct JobSpec {
 }
 
 impl JobSpec {
-    /// Checks that the claim has the ports and GPUs which the commands name in placeholders.
-    pub fn check_placeholders(&self) -> Result<(), String> {
+    /// Checks that the claim has the ports and GPUs which the commands name in placeholders, and
+    /// that no container escapes the grant.
+    pub fn check_commands(&self) -> Result<(), String> {
         program::check(&self.command, &self.grant.claim)?;
+        self.check_containers()?;
 
         let Some(ready_command) = &self.ready_command else { return Ok(()) };
         let words = [OsString::from(ready_command)];

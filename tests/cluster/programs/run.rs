@@ -10,6 +10,7 @@ use std::process::Command;
 
 use portwarden_runner::cli::binary;
 use portwarden_runner::cluster::Cluster;
+use portwarden_runner::gpus::one_gpu;
 use portwarden_runner::json::port;
 use portwarden_runner::spawned::{
     Spawned, child_of, foreign_listener, is_free, is_listened_on, is_running, send, server,
@@ -68,6 +69,25 @@ fn run_exits_with_the_code_of_its_program() {
     assert!(run.stderr().contains("did not listen on"), "{}", run.stderr());
     assert_nothing_left(&cluster);
     run_program(&cluster, "a", &["--ports", "1"], &["x", "{port:http}"]).ended();
+}
+
+#[test]
+fn container_that_would_escape_its_grant_is_refused() {
+    let cluster = one_gpu();
+    let script = cluster.dir().join("job.sh");
+    fs::write(&script, "cd /\n./docker run --gpus all image\n").expect("a file");
+    let command = "-- env ./docker run --gpus all image";
+    let line = "env ./docker run --cidfile {cidfile} -e CUDA_VISIBLE_DEVICES --gpus all image";
+
+    cluster.line(&format!("run --worker w --gpus 1 {command}")).refused(2, line);
+    cluster.line(&format!("submit --worker w --gpus 1 {command}")).refused(2, line);
+    let submit = format!("submit --worker w --gpus 1 --script {}", script.display());
+    cluster.line(&submit).refused(2, "./docker run --cidfile \"$1\" -e CUDA_VISIBLE_DEVICES");
+    assert!(cluster.list().is_empty());
+
+    let grant = cluster.line("allocate a --worker w --gpus 1 --handover -o json").ok();
+    cluster.line(&format!("run a --grant {} {command}", grant["token"])).refused(4, line);
+    cluster.line(&format!("run a --grant {} -- true", grant["token"])).ok();
 }
 
 #[test]

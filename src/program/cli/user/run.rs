@@ -113,8 +113,9 @@ NPROC_PER_NODE, also with torchrun's prefix PET_, and as placeholders such as
 that of the first failure. Each line of output begins with its rank. No rank has
 a terminal, and only the first has stdin.
 
-A container is not a child of `docker run` or `podman run`. With {cidfile},
---container or --cgroup, the allocation is held until the container has ended.
+A container needs {cidfile}, --container or --cgroup, so that the allocation is
+held until it has ended. `run` refuses a command of docker, podman or nerdctl
+that has none of them, or whose container could use the GPUs of other jobs.
 
 The program has the terminal, the pipes and the job control that it has under
 `env`. These are the differences:
@@ -418,7 +419,7 @@ async fn mention_other_machines(client: Client, claim: v1::Claim) {
 
 pub(crate) fn to_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec> {
     let job = to_unchecked_job(args, globals)?;
-    job.check_placeholders().map_err(usage)?;
+    job.check_commands().map_err(usage)?;
     mention_accelerate(&job);
     Ok(job)
 }

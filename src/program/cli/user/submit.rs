@@ -110,6 +110,7 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     args.run.command.splice(..0, args.script.clone().map(OsString::from));
     let mut job = to_job(args.run, &globals)?;
     if let Some(script) = &script {
+        job.check_script(&script.interpreter, &script.text).map_err(usage)?;
         job.command.splice(..0, script.interpreter.clone());
         job.may_span_machines = portwarden_run::may_span_machines(&job.command, &script.text);
     }
