@@ -7,17 +7,19 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use itertools::Itertools as _;
 use portwarden_probes::gpus::GpuSeen;
 use portwarden_probes::sockets::SocketState;
 use portwarden_probes::{Host, SampleRequest, Seen};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 
-/// Samples the host once, and answers each inquiry. `gpus` are those in the worker's record. This
-/// blocks.
+/// Samples the host once, and answers each inquiry. `gpus` are those in the worker's record, and
+/// `lost` the grants that a restore has lost. This blocks.
 pub fn answer(
     host: &dyn Host,
     gpus: &[v1::GpuSpec],
+    lost: &[v1::ShownGrant],
     inquiries: Vec<v1::Inquiry>,
 ) -> io::Result<Vec<v1::Finding>> {
     let ports = inquiries.iter().flat_map(|inquiry| &inquiry.ports);
@@ -34,10 +36,28 @@ pub fn answer(
         let handle =
             liveness.and_then(|liveness| living(liveness.handle.as_ref()?, &wanted, &seen));
         let user_of = |pid| host.user_of(pid);
-        let found = handle.and_then(|handle| find(&inquiry, &handle, gpus, &seen, user_of));
+        let found = handle.and_then(|handle| {
+            let own = lost.iter().filter(|lost| seen.processes.belongs(lost.pid, &handle));
+            Some(own.fold(find(&inquiry, &handle, gpus, &seen, user_of)?, |finding, lost| {
+                with_lost_grant(finding, &inquiry, lost)
+            }))
+        });
         v1::Finding { inquiry: Some(inquiry), ..found.unwrap_or_default() }
     };
     Ok(inquiries.into_iter().map(answer).collect())
+}
+
+/// Counts the resources of an instance's lost grant as used, because it may open them at any time.
+fn with_lost_grant(
+    mut finding: v1::Finding,
+    inquiry: &v1::Inquiry,
+    lost: &v1::ShownGrant,
+) -> v1::Finding {
+    let ports = lost.ports.iter().filter(|port| inquiry.ports.contains(port));
+    let gpus = lost.gpus.iter().filter(|index| inquiry.gpus.contains_key(index));
+    finding.ports = finding.ports.iter().chain(ports).copied().sorted().dedup().collect();
+    finding.gpus = finding.gpus.iter().chain(gpus).copied().sorted().dedup().collect();
+    finding
 }
 
 /// Returns the handle if its instance is alive. The pid of a process is translated to the host's

@@ -40,6 +40,7 @@ mod error;
 mod findings;
 mod gpu_record;
 mod gpu_report;
+mod grant_search;
 mod idle;
 mod leftover_memory;
 mod memory;
@@ -71,6 +72,7 @@ use tonic::Code;
 use tracing::{info, warn};
 
 pub use self::error::AgentError;
+use self::grant_search::GrantSearch;
 use self::idle::IdlePeriods;
 use self::leftover_memory::LeftoverMemory;
 use self::memory::MemoryMeter;
@@ -121,6 +123,9 @@ pub struct Agent {
     drift: Vec<v1::Drift>,
     seen_open: Arc<Mutex<SeenOpen>>,
     slow_gpus: Arc<Mutex<SlowGpus>>,
+    grant_search: Arc<Mutex<GrantSearch>>,
+    /// The lost grants in the last report.
+    lost_grants: Vec<v1::ShownGrant>,
     idle_periods: IdlePeriods,
     leftover_memory: LeftoverMemory,
     memory: MemoryMeter,
@@ -170,6 +175,8 @@ impl Agent {
             drift: Vec::new(),
             seen_open: Arc::default(),
             slow_gpus: Arc::default(),
+            grant_search: Arc::default(),
+            lost_grants: Vec::new(),
             idle_periods: IdlePeriods::default(),
             leftover_memory: LeftoverMemory::default(),
             memory: MemoryMeter::default(),
@@ -492,6 +499,7 @@ impl Agent {
         let known = view.clone();
         let seen_open = self.seen_open.clone();
         let slow_gpus = self.slow_gpus.clone();
+        let grant_search = self.grant_search.clone();
         let follows_driver = !self.lists_gpus();
 
         // The cost of the report grows with the allocations, so it is built outside the async
@@ -506,7 +514,13 @@ impl Agent {
             if let Some(look) = &mut seen.gpus {
                 slow_gpus.lock().accept_answers(look, &known, &ended);
             }
-            let report = sample::report(&kernel, &known, &plan, &seen, &mut seen_open.lock());
+            let found = grant_search.lock().run(&*host, &known, &mut seen)?;
+            let report = v1::ReportRequest {
+                shown: found.shown,
+                lost: found.lost,
+                may_miss_lost: found.may_miss_lost,
+                ..sample::report(&kernel, &known, &plan, &seen, &mut seen_open.lock())
+            };
             Ok((kernel, seen, report))
         });
         let (kernel, seen, mut report) = match sampled.await.map_err(io::Error::other).flatten() {
@@ -514,6 +528,7 @@ impl Agent {
             Err(error) => return Ok((sample::failed(&error), None)),
         };
 
+        self.lost_grants.clone_from(&report.lost);
         self.warn_of_exposed_ranges(view, &kernel);
         self.idle_periods.count(&mut report.gpus, view, Instant::now());
         self.leftover_memory.count(&mut report.gpu_faults, view, &seen);
@@ -563,17 +578,20 @@ impl Agent {
         let host = self.host.clone();
         let inquiries = std::mem::take(&mut self.inquiries);
         let gpus = view.spec().map(|spec| spec.gpus.clone()).unwrap_or_default();
-        let found = spawn_blocking(move || findings::answer(&*host, &gpus, inquiries)).await;
+        let lost = self.lost_grants.clone();
+        let found = spawn_blocking(move || findings::answer(&*host, &gpus, &lost, inquiries)).await;
         let mut found = found.ok().and_then(Result::ok).unwrap_or_default();
 
         // A process can keep a GPU open after its grant has ended. Its adoption would be a new
         // grant that passes the queue, and so defeat time limits and stops. But programs that are
         // missing in a restored backup must adopt their GPUs. That can happen after the worker is
-        // `READY` again, because it becomes so once these GPUs are quarantined.
+        // `READY` again, because it becomes so once these GPUs are quarantined. A program that
+        // shows its lost grant has no time limit for that.
         let is_allowed = self.restored_at.is_some_and(|at| at.elapsed() < ADOPTION_TIMEOUT);
         if !is_allowed && self.enforcer.as_ref().is_some_and(|enforcer| enforcer.scope().has_gpus())
         {
-            for finding in found.iter_mut().filter(|finding| !finding.gpus.is_empty()) {
+            let is_lost = |gpu: &u32| self.lost_grants.iter().any(|lost| lost.gpus.contains(gpu));
+            for finding in found.iter_mut().filter(|finding| !finding.gpus.iter().all(is_lost)) {
                 finding.conflict =
                     "GPUs are enforced, so only an operator can adopt one in use".into();
             }

@@ -6,8 +6,8 @@
 //! the agent had applied before it sampled the host. So the leader never applies an observation to
 //! an allocation that is newer than the sample.
 //!
-//! Missing information is safe: the leader frees nothing because a report omits something.
-//! Therefore a report that is too large is truncated ([`trimmed`]).
+//! The leader frees nothing because a report omits a handle, a closed port or a vacated GPU.
+//! Therefore these lists are truncated if a report is too large ([`trimmed`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -40,6 +40,7 @@ pub mod processes;
 mod proxies;
 mod ranges;
 mod runner;
+mod shown_grants;
 pub mod sockets;
 #[cfg(any(test, feature = "testing"))]
 pub mod stand_in;
@@ -59,7 +60,7 @@ use portwarden_proto::v1::liveness::Handle;
 use rustix::process::{Pid, Signal, kill_process};
 
 pub use self::absence::{GONE, absent_if};
-use self::bounded::{by_account, read_each};
+use self::bounded::read_each;
 pub use self::capacity::Capacity;
 pub use self::clock::{boot_clock, wall_clock_ms};
 pub use self::driver::Driver;
@@ -81,6 +82,7 @@ pub use self::proxies::is_port_proxy;
 use self::proxies::{Containers, Target};
 pub use self::ranges::LocalPorts;
 pub use self::runner::{local_process, own_process, own_runner};
+pub use self::shown_grants::{ShownGrant, ShownGrants};
 use self::sockets::{Socket, SocketState};
 
 /// The name of the rendezvous port of a job on several machines. Its program may open that port
@@ -191,9 +193,7 @@ impl Seen {
             _ => Ok(None),
         };
         let named = read_each(self.processes.iter(), read);
-        let unread = self.processes.iter().filter(|process| !named.contains_key(&process.pid));
-        let user = |uid| if uid == 0 { None } else { accounts::account_of(uid).ok() };
-        self.unread_users = by_account(unread).into_keys().map(user).collect();
+        self.unread_users = processes::unread_users(&self.processes, &named);
         named.into_iter().filter_map(|(pid, instance)| Some((pid, instance?))).collect()
     }
 
@@ -227,6 +227,10 @@ pub trait Host: Send + Sync + 'static {
     fn blind_spots(&self) -> Vec<String>;
     /// Takes one sample.
     fn look(&self, wanted: &SampleRequest) -> io::Result<Seen>;
+    /// Reads the environments of all processes. By default none shows a grant.
+    fn shown_grants(&self) -> io::Result<ShownGrants> {
+        Ok(ShownGrants::default())
+    }
     /// As [`Gpus::keep_closed`].
     fn keep_gpu_driver_closed(&self, _is_closed: bool) {}
     /// The name that the user of a process has as a caller. `None` if the process has ended.
@@ -326,6 +330,10 @@ impl Host for Linux {
         let firewall =
             firewall.map(|why| format!("{why}; ports that only such rules publish seem free"));
         blind_spots.chain(firewall).collect()
+    }
+
+    fn shown_grants(&self) -> io::Result<ShownGrants> {
+        shown_grants::read()
     }
 
     fn keep_gpu_driver_closed(&self, is_closed: bool) {

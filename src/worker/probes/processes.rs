@@ -18,7 +18,7 @@ use rustix::process::Signal;
 
 use super::absence::{FORBIDDEN, GONE, absent_if};
 use super::accounts::account_of;
-use super::bounded::{read_each, read_file};
+use super::bounded::{by_account, read_each, read_file};
 use crate::process_tree::{Process, Processes, UNKNOWN_START};
 
 /// `PROC_PID_INIT_INO` of the kernel's `proc_ns.h`: the inode number of the initial PID namespace.
@@ -182,6 +182,17 @@ pub fn instance_of(pid: u32) -> io::Result<Option<AllocationId>> {
     Ok(Environment::of(pid)?.instance())
 }
 
+/// The users of the processes for which [`read_each`] has no result. `None` stands for root, and
+/// for an unknown user.
+pub(crate) fn unread_users<T>(
+    all: &Processes,
+    read: &BTreeMap<u32, T>,
+) -> BTreeSet<Option<String>> {
+    let unread = all.iter().filter(|process| !read.contains_key(&process.pid));
+    let user = |uid| if uid == 0 { None } else { account_of(uid).ok() };
+    by_account(unread).into_keys().map(user).collect()
+}
+
 /// The variables of a process, each followed by a zero byte.
 pub(crate) struct Environment(Vec<u8>);
 
@@ -193,9 +204,13 @@ impl Environment {
 
     /// Returns `None` also for a value that is longer than the name of an allocation can be.
     pub fn value(&self, name: &str) -> Option<&str> {
+        self.long_value(name).filter(|value| value.len() <= NAME_MAX_BYTES)
+    }
+
+    pub fn long_value(&self, name: &str) -> Option<&str> {
         let mut variables = self.0.split(|byte| *byte == 0);
         let value = variables.find_map(|v| v.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
-        std::str::from_utf8(value).ok().filter(|value| value.len() <= NAME_MAX_BYTES)
+        std::str::from_utf8(value).ok()
     }
 
     pub fn instance(&self) -> Option<AllocationId> {

@@ -2,4 +2,5 @@
 
 mod ending;
 mod run;
+mod shown_grants;
 mod time;

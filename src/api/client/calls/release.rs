@@ -12,9 +12,9 @@ const HOST_PID_NAMESPACE: &str = "pid:[4026531836]";
 impl Client {
     /// Releases an allocation, as its last confirmation returned it.
     ///
-    /// Its GPUs are free at once if it has no handle, or if that is the calling process outside of
-    /// a container. Otherwise it lingers until the worker's agent has seen the instance end. The
-    /// exit of a server does not show that, because its children can keep the GPU.
+    /// Its GPUs are free at once if its handle is the calling process outside of a container, or if
+    /// it has no handle and they are vacant. Otherwise it lingers until the worker's agent has seen
+    /// the instance end. The exit of a server does not show that: its children can keep the GPU.
     /// If you have checked those too, set `now` in [`Client::release_with`].
     ///
     /// # Errors

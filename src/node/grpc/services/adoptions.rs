@@ -32,7 +32,7 @@ use portwarden_listener::connections::Caller;
 use portwarden_proto::v1;
 use portwarden_table::{
     self as table, Actor, Claim, Command, GpuChoice, GpuShare, Millis, Origin, Outcome, Placement,
-    Port, PortRequest, Ports, Refusal, State, WorkerName,
+    Port, PortRequest, Ports, Refusal, State, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 use tonic::Status;
@@ -182,9 +182,16 @@ impl Adoption {
         // After a restore, a worker is unverified and refuses ordinary claims, because unknown
         // processes may use its ports and GPUs. The finding rules that out for this claim, so the
         // copy of the table treats the worker as verified.
+        let is_restored = view.worker(worker).is_some_and(|on| on.phase == WorkerPhase::Unverified);
         let verify = Command::VerifyWorker { name: worker.clone(), by: Actor::Operator };
         table::apply(&mut view, &Origin::default(), &verify);
-        self.apply_to(&view, unused).map(drop).map_err(errors::refusal)
+
+        match self.apply_to(&view, unused) {
+            // The resources are free, and only a waiting request wants them. The instance had them
+            // before the restore.
+            Err(Refusal::Overloaded | Refusal::Reserved { .. }) if is_restored => Ok(()),
+            outcome => outcome.map(drop).map_err(errors::refusal),
+        }
     }
 
     /// Applies a claim to a copy of the table.
@@ -320,6 +327,18 @@ mod tests {
         let (state, idle) = (table(), adoption("unix:alice", 40002, 1));
         idle.check(state.clone(), &Inquiries::default()).unwrap();
         check(&state.restored(Millis(0)), &idle, &of_alice(&[], &[])).unwrap();
+    }
+
+    #[test]
+    fn waiting_request_does_not_delay_an_adoption_after_a_restore() {
+        let mut state = table().restored(Millis(0));
+        table::apply(&mut state, &make::ORIGIN, &make::grant_lease(10_000)).0.outcome.unwrap();
+        let lease = state.leases_after(None).next().unwrap().id;
+        let wait = make::submit(&[make::claim("b", "w").gpus_alone(1)], make::waiting(lease));
+        table::apply(&mut state, &make::ORIGIN, &wait).0.outcome.unwrap();
+        assert_eq!(state.queue_len(), 1);
+
+        check(&state, &adoption("unix:alice", 40002, 1), &of_alice(&[], &[])).unwrap();
     }
 
     #[test]

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use portwarden_identity::Principal;
 use portwarden_proto::{methods, v1};
 use portwarden_table::{
-    self as table, Claim, ClaimList, Command, GpuChoice, InstanceName, InstanceReport, Invalid,
-    LeaseId, Millis, Origin, Outcome, Owner, Placement, Port, PortRequest, Ports, Refusal,
-    ReleaseFacts, Releaser, RequestOptions, Revision, State, StopKind, Token, WorkerName, limits,
+    self as table, Claim, ClaimList, Command, GpuChoice, InstanceName, Invalid, LeaseId, Millis,
+    Origin, Outcome, Owner, Placement, Port, PortRequest, Ports, Refusal, RequestOptions, Revision,
+    State, StopKind, Token, WorkerName, limits,
 };
 use prost::Message as _;
 use tokio::time::Instant;
@@ -247,78 +247,6 @@ impl Write for Collect {
     fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::AttachResponse> {
         <Attach as Write>::answer(revision, outcome, lookup)
     }
-}
-
-pub(crate) struct Release;
-
-impl Write for Release {
-    type Request = v1::ReleaseRequest;
-    type Response = v1::ReleaseResponse;
-    const METHOD: methods::Method<Self::Request, Self::Response> = methods::RELEASE;
-
-    fn command(request: &v1::ReleaseRequest) -> Result<Command, Status> {
-        let facts = match &request.authority {
-            Some(v1::release_request::Authority::Token(token)) => {
-                holder_facts(Token(*token), request).map_err(errors::invalid)?
-            }
-            Some(v1::release_request::Authority::Force(force)) if request.now => {
-                let instance = InstanceReport::Ended { exit_code: None };
-                ReleaseFacts { instance, ..ReleaseFacts::by_operator(&force.reason) }
-            }
-            Some(v1::release_request::Authority::Force(force)) => {
-                ReleaseFacts::by_operator(&force.reason)
-            }
-            None => return Err(errors::invalid(Invalid::new("authority", "", "token or force"))),
-        };
-        let name = convert::instance(&request.name)?;
-        Ok(if request.for_good {
-            Command::ReleaseForGood { name, facts }
-        } else {
-            Command::Release { name, facts }
-        })
-    }
-
-    fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::ReleaseResponse> {
-        let place_ended = matches!(outcome, Outcome::VacancyEnded);
-        let (allocation, lingering) = match outcome {
-            Outcome::VacancyEnded => (None, false),
-            Outcome::Released(held) => {
-                (held.map(|held| convert::ended_allocation(&held, lookup)), false)
-            }
-            Outcome::Lingers(held) => (Some(convert::allocation(&held, lookup)), true),
-            _ => return None,
-        };
-        Some(v1::ReleaseResponse {
-            released: allocation.is_some(),
-            allocation,
-            revision,
-            lingering,
-            place_ended,
-        })
-    }
-}
-
-/// Parses what the holder of an allocation states about its instance in a release.
-fn holder_facts(token: Token, request: &v1::ReleaseRequest) -> Result<ReleaseFacts, Invalid> {
-    let &v1::ReleaseRequest { now, closed, exit_code, may_run, .. } = request;
-    if may_run && now {
-        return Err(Invalid::new("now", true, "false with may_run"));
-    }
-    if may_run && closed {
-        return Err(Invalid::new("closed", true, "false with may_run"));
-    }
-    if may_run && let Some(code) = exit_code {
-        return Err(Invalid::new("exit_code", code, "absent with may_run"));
-    }
-
-    let instance = if may_run {
-        InstanceReport::MayRun
-    } else if now || exit_code.is_some() {
-        InstanceReport::Ended { exit_code }
-    } else {
-        InstanceReport::Unstated
-    };
-    Ok(ReleaseFacts { by: Releaser::Holder(token), instance, ports_closed: closed })
 }
 
 pub(crate) struct Stop;

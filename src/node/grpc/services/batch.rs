@@ -10,15 +10,16 @@ use portwarden_identity::Principal;
 use portwarden_listener::caps::ACCOUNT_BATCH_RESPONSE_MAX_BYTES;
 use portwarden_proto::batch::Size;
 use portwarden_proto::{methods, v1};
-use portwarden_server::{CallError, Table, Written, request_trace};
+use portwarden_server::{CallError, Node, Table, Written, request_trace};
 use portwarden_table::{Command, FEATURE_LEVEL_MIN, InstanceName, Invalid, Millis, Outcome};
 use tonic::{Code, Status};
 use v1::batch_command::Command as CommandMessage;
 use v1::batch_result::Answer;
 
-use super::allocator::{Allocate, Attach, Claims, Confirm, Get, Release, ReportConflict};
+use super::allocator::{Allocate, Attach, Claims, Confirm, Get, ReportConflict};
 use super::convert::{self, Lookup};
 use super::method::{Encoded, Method, Read as _, Reply, Write, denial_of, respond, validated};
+use super::release::{ParsedRelease, Release};
 use super::state::Services;
 use crate::api::Context;
 use crate::errors::{self, Failure};
@@ -39,6 +40,7 @@ pub(crate) struct ParsedBatch {
 enum ParsedCommand {
     Allocate(Claims),
     Write(Command),
+    Release(ParsedRelease),
     Read(InstanceName),
     /// The command is invalid. The others in the batch still run.
     Rejected(Status),
@@ -78,7 +80,10 @@ impl Method for Batch {
     fn feature_level(batch: &ParsedBatch) -> u32 {
         let levels = batch.commands.iter().map(|command| match command {
             ParsedCommand::Allocate(claims) => claims.feature_level(),
-            ParsedCommand::Write(command) => command.properties().feature_level,
+            ParsedCommand::Write(command)
+            | ParsedCommand::Release(ParsedRelease { command, .. }) => {
+                command.properties().feature_level
+            }
             ParsedCommand::Read(_) | ParsedCommand::Rejected(_) => FEATURE_LEVEL_MIN,
         });
         levels.max().unwrap_or(FEATURE_LEVEL_MIN)
@@ -86,7 +91,8 @@ impl Method for Batch {
 
     fn denial(batch: &ParsedBatch, caller: &Principal) -> Option<&'static str> {
         batch.commands.iter().find_map(|command| match command {
-            ParsedCommand::Write(command) => denial_of(command, caller),
+            ParsedCommand::Write(command)
+            | ParsedCommand::Release(ParsedRelease { command, .. }) => denial_of(command, caller),
             ParsedCommand::Allocate(claims) => claims.denial(caller),
             _ => None,
         })
@@ -115,7 +121,7 @@ impl Method for Batch {
             return Err(Failure::Call(error));
         }
 
-        let mut applied = applied.into_iter();
+        let mut applied = finish_releases(node, commands, applied, context).await.into_iter();
         let mut bytes_of_account = 0;
         let result = |command: &ParsedCommand| {
             let answer = match (command, &read) {
@@ -123,7 +129,12 @@ impl Method for Batch {
                 _ if bytes_of_account > ACCOUNT_BATCH_RESPONSE_MAX_BYTES => {
                     Err(errors::outcome_unknown("the results of the batch are too large"))
                 }
-                (ParsedCommand::Allocate(_) | ParsedCommand::Write(_), _) => match applied.next() {
+                (
+                    ParsedCommand::Allocate(_)
+                    | ParsedCommand::Write(_)
+                    | ParsedCommand::Release(_),
+                    _,
+                ) => match applied.next() {
                     Some(Ok(written)) => {
                         respond(node, written, context, write_answer).map_err(Status::from)
                     }
@@ -167,10 +178,40 @@ impl ParsedCommand {
     fn write(&self, within: Millis) -> Option<Command> {
         match self {
             ParsedCommand::Allocate(claims) => Some(claims.command(within)),
-            ParsedCommand::Write(command) => Some(command.clone()),
+            ParsedCommand::Write(command)
+            | ParsedCommand::Release(ParsedRelease { command, .. }) => Some(command.clone()),
             ParsedCommand::Read(_) | ParsedCommand::Rejected(_) => None,
         }
     }
+}
+
+/// Takes the second step of each release that needs it. `applied` has the results of the writes.
+async fn finish_releases(
+    node: &Node,
+    commands: &[ParsedCommand],
+    applied: Vec<Result<Written, CallError>>,
+    context: &Context,
+) -> Vec<Result<Written, CallError>> {
+    let lingers = |written: &Written| matches!(written.applied.outcome, Ok(Outcome::Lingers(_)));
+    if !applied.iter().flatten().any(lingers) {
+        return applied;
+    }
+
+    let writes = commands
+        .iter()
+        .filter(|command| !matches!(command, ParsedCommand::Read(_) | ParsedCommand::Rejected(_)));
+    let mut finished = Vec::new();
+    for (command, result) in writes.zip(applied) {
+        finished.push(async move {
+            match (command, result) {
+                (ParsedCommand::Release(release), Ok(first)) => {
+                    Ok(release.finish(node, first, context).await)
+                }
+                (_, result) => result,
+            }
+        });
+    }
+    future::join_all(finished).await
 }
 
 /// Parses one command.
@@ -194,7 +235,9 @@ fn parse_command(message: Option<&CommandMessage>) -> Result<ParsedCommand, Stat
         }
         Some(CommandMessage::Confirm(request)) => write::<Confirm>(request),
         Some(CommandMessage::Attach(request)) => write::<Attach>(request),
-        Some(CommandMessage::Release(request)) => write::<Release>(request),
+        Some(CommandMessage::Release(request)) => {
+            Release::parse(request).map(ParsedCommand::Release)
+        }
         Some(CommandMessage::ReportConflict(request)) => write::<ReportConflict>(request),
         Some(CommandMessage::Get(request))
             if request.read.is_some_and(|read| read != Default::default()) =>

@@ -13,7 +13,7 @@ use portwarden_identity::{Principal, Role};
 use portwarden_listener::connections::Caller;
 use portwarden_proto::{PLAIN_WORD, is_plain_word, v1};
 use portwarden_server::Node;
-use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
+use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, LostGrant, Sample};
 use portwarden_server::messages::{held_gpu, labels, stop_message};
 use portwarden_table::{
     Allocation, AllocationStatus, Claim, ClaimExtensions, ClaimList, Counted, Exclusions, Gpu,
@@ -39,6 +39,8 @@ pub const REPORTED_HANDLES_MAX: usize = 16_384;
 pub const REPORTED_DRIFT_MAX: usize = 1024;
 /// Maximum number of allocations with their used host memory in an agent's report.
 const REPORTED_MEMORY_MAX: usize = 1024;
+/// Maximum number of shown grants in a report, and of lost ones.
+const REPORTED_GRANTS_MAX: usize = 1024;
 /// Maximum number of findings in an agent's report, and of inquiries in the response to it.
 pub const FINDINGS_MAX: usize = 16;
 /// Maximum number of holders of a GPU in a response, and in an agent's report.
@@ -277,6 +279,8 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
     check_count("gpus", request.gpus.len(), limits::GPUS_PER_WORKER_MAX)?;
     check_count("gpu_faults", request.gpu_faults.len(), limits::GPUS_PER_WORKER_MAX)?;
     check_count("memory", request.memory.len(), REPORTED_MEMORY_MAX)?;
+    check_count("shown", request.shown.len(), REPORTED_GRANTS_MAX)?;
+    check_count("lost", request.lost.len(), REPORTED_GRANTS_MAX)?;
     check_count("findings", request.findings.len(), FINDINGS_MAX)?;
     check_count("drift", request.drift.len(), REPORTED_DRIFT_MAX)?;
     let missing = || Invalid::new("identity", "", "given: it identifies the machine and its boot");
@@ -300,6 +304,17 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
         check_count("vacated", gpu.vacated.len(), REPORTED_HANDLES_MAX)?;
         Ok((gpu.index, gpu_in_use(gpu)?))
     })?;
+    let shown = parse_each("shown", &request.shown, |grant| {
+        let pid = (grant.pid != 0).then_some(grant.pid);
+        Ok((InstanceName::parse(&grant.name)?, (Token(grant.token), pid)))
+    })?;
+    let lost = parse_each("lost", &request.lost, |grant| {
+        check_count("gpus", grant.gpus.len(), limits::GPUS_PER_WORKER_MAX)?;
+        let ports =
+            parse_each("ports", &grant.ports, |port| Ok(Port::new("port", (*port).into())?.get()))?;
+        let name = InstanceName::parse(&grant.name)?;
+        Ok(LostGrant { name, pid: grant.pid, ports: ports.to_vec(), gpus: grant.gpus.clone() })
+    })?;
     let closed = parse_each("closed", &request.closed, |name| InstanceName::parse(name))?;
     let problems = |texts: &[String]| {
         let first = texts.iter().take(REPORTED_PROBLEMS_MAX);
@@ -318,6 +333,9 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
             .filter(|handle| handle.orphan_pid != 0)
             .filter_map(|handle| Some((handle.name.parse().ok()?, handle.orphan_pid)))
             .collect(),
+        shown: shown.into_iter().collect(),
+        lost: lost.into_iter().collect(),
+        may_miss_lost: request.may_miss_lost,
         closed: closed.into_iter().collect(),
         gpus: gpus.into_iter().collect(),
         gpu_faults: gpu_faults.into_iter().collect(),

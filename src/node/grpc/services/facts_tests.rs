@@ -10,8 +10,9 @@ use portwarden_table::{
     make,
 };
 
-use super::allocator::{Release, ReportConflict};
+use super::allocator::ReportConflict;
 use super::method::Write;
+use super::release::Release;
 use super::watch::watch_event;
 
 const SERVER: &str = "web.a";

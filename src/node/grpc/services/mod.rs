@@ -33,6 +33,7 @@ pub mod quotas;
 mod reconcile;
 #[cfg(test)]
 mod reconcile_tests;
+pub(crate) mod release;
 mod service_list;
 #[cfg(test)]
 mod service_list_tests;
@@ -84,7 +85,7 @@ const HANDLERS: &[Handler<Services>] = &[
     write::<allocator::Attach>(),
     write::<allocator::TakeOver>(),
     write::<allocator::Collect>(),
-    write::<allocator::Release>(),
+    method::<release::Release>(),
     write::<allocator::Stop>(),
     write::<allocator::Update>(),
     write::<allocator::Unlist>(),

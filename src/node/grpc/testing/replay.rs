@@ -14,7 +14,7 @@ use crate::api::Context;
 use crate::errors;
 use crate::services::method::{Listing as _, Method as _, Read as _, Write as _, validated};
 use crate::services::queue_order::Order;
-use crate::services::{allocator, convert, ensure, leases, queue, quotas, watch, workers};
+use crate::services::{allocator, convert, ensure, leases, queue, quotas, release, watch, workers};
 
 /// Defines [`Request`] and [`Response`]. The methods in `writes` name their
 /// [`Write`](crate::services::method::Write).
@@ -64,7 +64,7 @@ calls! {
         Attach: AttachRequest => AttachResponse, allocator::Attach;
         TakeOver: TakeOverRequest => TakeOverResponse, allocator::TakeOver;
         Collect: CollectRequest => AttachResponse, allocator::Collect;
-        Release: ReleaseRequest => ReleaseResponse, allocator::Release;
+        Release: ReleaseRequest => ReleaseResponse, release::Release;
         Stop: StopRequest => StopResponse, allocator::Stop;
         UpdateAllocation: UpdateAllocationRequest => UpdateAllocationResponse, allocator::Update;
         Unlist: StopRequest => StopResponse, allocator::Unlist;

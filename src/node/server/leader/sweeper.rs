@@ -12,6 +12,7 @@
 
 mod evidence;
 pub(crate) mod idle;
+mod lost_grants;
 pub(crate) mod samples;
 #[cfg(test)]
 mod tests;
@@ -24,14 +25,15 @@ use futures::future::join_all;
 use metrics::counter;
 use portwarden_proto::v1;
 use portwarden_table::{
-    Actor, Applied, Command, Millis, Revision, State, Worker, WorkerIdentity, WorkerName,
-    WorkerPhase,
+    Actor, Allocation, Applied, Command, Millis, Revision, State, Worker, WorkerIdentity,
+    WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use self::evidence::SampleContext;
 pub use self::evidence::{Drift, GpuUse, InUse, Sample};
+pub use self::lost_grants::LostGrant;
 use self::samples::Samples;
 use super::timer_queue::Timers;
 use crate::common::config::Lifecycle;
@@ -106,6 +108,14 @@ impl Sweeper {
         self.samples.sweeps().why_gpus_are_missing(worker)
     }
 
+    /// Waits for the first sample that was taken after the allocation's last change. Returns true
+    /// if it shows that the GPUs are vacant, and that no process has the allocation's variables.
+    /// Without an agent that reports, the call never returns.
+    pub async fn is_vacated(&self, held: Arc<Allocation>) -> bool {
+        let verdict = self.samples.sweeps().ask_if_vacated(held);
+        verdict.await.unwrap_or(false)
+    }
+
     /// Accepts a sample of an agent. Works only on the leader. The commands that follow from the
     /// sample are proposed in the background.
     pub async fn report(
@@ -134,7 +144,8 @@ impl Sweeper {
         };
         // The agent may report the same namespace with another machine id, or with a cookie that
         // the table lacks. The table's identity counts.
-        let sample = Sample { identity: own.clone(), ..sample };
+        let mut sample = Sample { identity: own.clone(), ..sample };
+        lost_grants::withhold(&mut sample);
 
         let under = self.timers.leader().ok_or(CallError::NotLeader { leader: None })?;
         let lifecycle = &self.lifecycle;

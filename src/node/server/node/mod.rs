@@ -444,6 +444,11 @@ impl Node {
         self.parts.sweeper.report(sample, deadline)
     }
 
+    /// Waits for the agent's next sample, and returns whether the holder has left its GPUs.
+    pub async fn is_vacated(&self, held: Arc<portwarden_table::Allocation>) -> bool {
+        self.parts.sweeper.is_vacated(held).await
+    }
+
     /// Returns the usage of the GPUs of a worker in `state`.
     pub fn usage(&self, state: &State, worker: &Worker) -> v1::WorkerUsage {
         self.parts.sweeper.usage(state, worker)

@@ -125,7 +125,8 @@ class AllocationCalls(ReadCalls[E]):
 
         If it was confirmed with a handle, it keeps its name and its GPUs until the worker's agent
         has seen the instance end. The exit of a server does not show that, because its children
-        can keep the GPU. Only a `pid` of the caller itself needs no such check.
+        can keep the GPU. Only a `pid` of the caller itself needs no such check. Without a handle,
+        the agent checks during the call that the GPUs are vacant.
 
         - `ended`: all processes of the instance have ended, so the GPUs are free at once. It is
           ignored if this client still sees the confirmed process run.

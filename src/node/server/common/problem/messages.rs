@@ -127,7 +127,20 @@ impl From<Problem> for v1::Problem {
                      and run `portwarden member remove {member}`. {REJOIN}"
                 ),
             ),
-            Problem::CalledByOtherCluster { member, own, other } => message(
+            Problem::CalledByOtherCluster { member, own, other, stops_grants: true } => message(
+                Kind::TwoClusters,
+                of_member(member),
+                format!(
+                    "node {member} refuses new grants, because it may have lost its data: it has \
+                     founded cluster {own}, and cluster {other} still calls it as its member"
+                ),
+                format!(
+                    "If so, stop it, and run `portwarden member remove {member}` against the other \
+                     nodes. {REJOIN} If the two clusters share no workers, restart it with \
+                     --ignore-other-clusters instead."
+                ),
+            ),
+            Problem::CalledByOtherCluster { member, own, other, stops_grants: false } => message(
                 Kind::TwoClusters,
                 of_member(member),
                 format!(
@@ -137,6 +150,19 @@ impl From<Problem> for v1::Problem {
                 format!(
                     "If it has lost its data and founded a new cluster, stop it, and run \
                      `portwarden member remove {member}` against the other nodes. {REJOIN}"
+                ),
+            ),
+            Problem::SuccessorAtMember { member, peer, successor, stops_grants } => message(
+                Kind::ClusterReplaced,
+                of_member(member),
+                format!(
+                    "this cluster {}, because cluster {successor} has replaced it, and runs at the \
+                     address {peer} of member {member}",
+                    if stops_grants { "refuses new grants" } else { "may grant twice" }
+                ),
+                format!(
+                    "Stop all nodes of this cluster, and use its successor. To keep this cluster \
+                     instead, stop the successor, and run `portwarden member remove {member}` here."
                 ),
             ),
             Problem::PredecessorRuns { cluster, peer } => message(

@@ -69,6 +69,14 @@ pub(crate) enum Problem {
         member: NodeId,
         own: String,
         other: String,
+        stops_grants: bool,
+    },
+    /// A cluster that has replaced this one responds at the address of a member.
+    SuccessorAtMember {
+        member: NodeId,
+        peer: String,
+        successor: String,
+        stops_grants: bool,
     },
     PredecessorRuns {
         cluster: String,

@@ -51,9 +51,11 @@
 //! | the GPUs are vacant | the same, without ports | reclaimed | `zombie_after` |
 //! | nothing | a lingering allocation without a handle, ports and GPUs | reclaimed | `zombie_after` |
 //! | the ports were never in use, and the GPUs are vacant | the same, without a lease; if it was granted as `bound`, its claim must set `confirm_within` | reclaimed | its whole `confirm_within` |
+//! | a process has its variables | an allocation without a handle that missed its confirm deadline, or that a rule above would reclaim | kept, and asked to end | one sample, or as that rule |
 //! | its `run` and its program have ended, and orphaned processes remain | an allocation of `run` that was not taken over | kept, and marked as unhealthy | one sample |
 //! | a process listens on a free port | a port that was never granted, or a sample of the newest revision | quarantined | one sample |
 //! | a free port is in use in another way | any free port | quarantined | [`FOREIGN_SAMPLES`] |
+//! | a process shows a grant that a restore has lost | its ports and GPUs (`lost_grants.rs`) | quarantined | one sample |
 //! | all ports and GPUs in use belong to allocations, and no handle is gone | a worker that was restored from a backup | verified | one sample |
 //! | a quarantined port is closed | a quarantine that no operator has set | lifted | [`FREE_SAMPLES`] |
 //! | a GPU has a fault | any GPU | quarantined | one sample |
@@ -95,11 +97,12 @@ use portwarden_table::limits::QUARANTINE_PORTS_MAX;
 use portwarden_table::{
     Actor, Allocation, AllocationStatus, Cause, ChangeKind, Command, GPU_OVERHEAD_BYTES, Gpu,
     GpuShare, GpuSpec, HeldGpu, InstanceName, Leader, Liveness, Millis, Phase, Port, ReclaimReason,
-    Revision, Source, State, SuspectGpu, Token, Unhealthy, Worker, WorkerIdentity, WorkerName,
-    WorkerPhase,
+    Revision, Source, State, StopKind, SuspectGpu, Token, Unhealthy, Worker, WorkerIdentity,
+    WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 
+use super::lost_grants::{self, LostGrant};
 use crate::common::config::Lifecycle;
 
 /// Consecutive samples that prove that a process has ended, or that the ports of a failed start are
@@ -153,6 +156,12 @@ pub struct Sample {
     pub handles: BTreeMap<InstanceName, (Token, bool)>,
     /// For each allocation in `handles` of which only orphaned processes remain: one of their pids.
     pub orphans: BTreeMap<InstanceName, u32>,
+    /// For each allocation without a handle whose variables a live process has: its token, and the
+    /// pid. The pid is `None` if a process that may have them could not be read.
+    pub shown: BTreeMap<InstanceName, (Token, Option<u32>)>,
+    pub lost: Vec<LostGrant>,
+    /// `lost` may be incomplete.
+    pub may_miss_lost: bool,
     /// Allocations whose ports are closed now, but of which the agent has seen a port in use
     /// before.
     pub closed: BTreeSet<InstanceName>,
@@ -266,6 +275,8 @@ pub(super) struct WorkerEvidence {
     at: Option<Instant>,
     /// The time that the current series of consecutive samples covers.
     pub observed_for: Duration,
+    /// An allocation that only a process with its variables keeps, and the pid of that process.
+    pub kept_by_process: Option<(InstanceName, u32)>,
     /// Allocations that seem to be gone.
     gone: BTreeMap<InstanceName, Streak>,
     /// Ports in use that no allocation holds: the number of consecutive samples that showed it, and
@@ -313,6 +324,11 @@ struct Streak {
     was_open: bool,
     samples: u32,
     since: Instant,
+    /// The number of further samples without a process that has its variables. A single scan of
+    /// the processes can miss one that forks and exits.
+    doubts: u32,
+    /// The rule has the evidence that it needs.
+    is_proven: bool,
 }
 
 /// The amount of evidence that is needed.
@@ -467,9 +483,6 @@ impl GpuFacts {
 impl<'a> Facts<'a> {
     fn new(held: &'a Allocation, context: SampleContext<'_>, was_open: bool) -> Self {
         let SampleContext { worker, sample, lifecycle, .. } = context;
-        let last_change = held.last_change.as_ref().map(|last| &last.kind);
-        let lingers_for = |cause| last_change == Some(&ChangeKind::Lingered { cause });
-
         let handle_of_this_boot =
             held.liveness().filter(|handle| handle.boot_id == sample.identity.boot_id);
         let handle_state = match sample.handles.get(held.name()) {
@@ -501,10 +514,8 @@ impl<'a> Facts<'a> {
             ports_closed: !has_port_in_use(held, sample) || planted::is(Bug::SweepWithoutEvidence),
             was_open,
             gpus: GpuFacts::new(held, sample),
-            // A restored handover lingers after the shorter time for its collection.
-            missed_confirm_deadline: lingers_for(Cause::Unconfirmed)
-                && !held.is_handover_without_runner(),
-            of_earlier_namespace: lingers_for(Cause::NamespaceEnded),
+            missed_confirm_deadline: missed_confirm_deadline(held),
+            of_earlier_namespace: lingers_for(held, Cause::NamespaceEnded),
             booted_since,
             of_earlier_boot: booted_since || names_other_boot,
         }
@@ -627,6 +638,15 @@ impl Facts<'_> {
     }
 }
 
+fn lingers_for(held: &Allocation, cause: Cause) -> bool {
+    held.last_change.as_ref().is_some_and(|last| last.kind == ChangeKind::Lingered { cause })
+}
+
+fn missed_confirm_deadline(held: &Allocation) -> bool {
+    // A restored handover lingers after the shorter time for its collection.
+    lingers_for(held, Cause::Unconfirmed) && !held.is_handover_without_runner()
+}
+
 /// Evidence that must last for `span`, which is appended to the reason.
 fn lasting(span: Duration, reason: &str) -> Evidence {
     (Proof::For(span), format!("{reason} {}", Millis::from(span)))
@@ -648,6 +668,23 @@ fn unused_evidence(held: &Allocation, sample: &Sample) -> Option<Evidence> {
     is_unused.then(|| (Proof::Samples(GONE_SAMPLES), reason.into()))
 }
 
+/// Whether the holder has left the allocation's GPUs, and no process has its variables.
+pub(super) fn is_vacated(held: &Allocation, sample: &Sample) -> bool {
+    GpuFacts::new(held, sample).count_as_vacant() && !sample.shown.contains_key(held.name())
+}
+
+/// Asks the holder to end a program that only its variables identify. The stop mark frees its slot.
+fn stop_of_shown(held: &Allocation, pid: u32) -> Command {
+    let failure =
+        if held.is_confirmed() { "no longer serves" } else { "was not confirmed in time" };
+    Command::Stop {
+        name: held.name().clone(),
+        token: held.token,
+        reason: format!("it {failure}, and process {pid} still runs"),
+        kind: StopKind::Instance,
+    }
+}
+
 /// Whether the allocation is one of `portwarden hold`. It is meant to be unused at times, so it
 /// ends only after a stop mark, a release or a boot.
 fn is_hold(held: &Allocation) -> bool {
@@ -660,6 +697,7 @@ fn shows_life(held: &Allocation, sample: &Sample) -> bool {
         || held.lease().is_some()
         || (is_hold(held) && held.status() != AllocationStatus::Stopping)
         || sample.handles.get(held.name()) == Some(&(held.token, true))
+        || sample.shown.contains_key(held.name())
         || has_port_in_use(held, sample)
         || held.gpus.iter().any(|gpu| is_vacant(held, gpu, sample) == Some(false))
 }
@@ -850,6 +888,7 @@ impl WorkerEvidence {
     fn count(&mut self, context: SampleContext<'_>) -> Vec<Command> {
         let SampleContext { worker, sample, under, .. } = context;
         let mut commands = self.count_gone(context);
+        commands.extend(self.stop_shown(context));
         commands.extend(self.count_gpus(context));
         commands.extend(self.count_foreign_use(context));
         commands.extend(self.count_foreign_ports(context).into_iter().take(COMMANDS_MAX));
@@ -874,6 +913,7 @@ impl WorkerEvidence {
         let has_ended = self.gone.keys().any(|name| sample.handles.contains_key(name));
         let nothing_else = commands.is_empty()
             && !has_ended
+            && !sample.may_miss_lost
             && self.foreign_ports.is_empty()
             && worker.gpus.iter().all(clear);
 
@@ -947,20 +987,29 @@ impl WorkerEvidence {
                 continue;
             };
 
-            let streak = match before.get(held.name()) {
+            let mut streak = match before.get(held.name()) {
                 Some(streak) if (streak.version, streak.was_open) == (held.version, was_open) => {
                     Streak { samples: streak.samples + 1, ..*streak }
                 }
-                _ => Streak { version: held.version, was_open, samples: 1, since: now },
+                _ => Streak {
+                    version: held.version,
+                    was_open,
+                    samples: 1,
+                    since: now,
+                    doubts: 0,
+                    is_proven: false,
+                },
             };
-            self.gone.insert(held.name().clone(), streak);
-
-            let proven = match proof {
+            let is_shown = sample.shown.contains_key(held.name());
+            streak.doubts = if is_shown { GONE_SAMPLES } else { streak.doubts.saturating_sub(1) };
+            streak.is_proven = match proof {
                 Proof::Samples(samples) => streak.samples >= samples,
                 Proof::For(span) => now.duration_since(streak.since) >= span,
             };
+            self.gone.insert(held.name().clone(), streak);
+
             let reclaims = reclaims_of.entry(&held.grant.by).or_default();
-            if proven && *reclaims < RECLAIMS_MAX {
+            if streak.is_proven && streak.doubts == 0 && *reclaims < RECLAIMS_MAX {
                 *reclaims += 1;
                 let identity = sample.identity.clone();
                 let seen = sample.revision;
@@ -974,6 +1023,25 @@ impl WorkerEvidence {
             }
         }
         commands
+    }
+
+    /// Allocations whose starts have failed or whose servers seem dead, although a process still has
+    /// their variables. `count_gone` must have counted the sample.
+    fn stop_shown(&mut self, context: SampleContext<'_>) -> Vec<Command> {
+        let SampleContext { state, worker, sample, .. } = context;
+        let kept = sample.shown.iter().filter_map(|(name, (token, pid))| {
+            let held = state.allocation(name)?;
+            let is_current = (&held.worker, held.token) == (&worker.name, *token)
+                && held.version <= sample.revision;
+            let has_failed = missed_confirm_deadline(held)
+                || self.gone.get(name).is_some_and(|streak| streak.is_proven);
+            (is_current && has_failed && !held.is_released()).then_some((held, (*pid)?))
+        });
+        let kept = Vec::from_iter(kept);
+
+        self.kept_by_process = kept.first().map(|(held, pid)| (held.name().clone(), *pid));
+        let unmarked = kept.iter().filter(|(held, _)| held.status() != AllocationStatus::Stopping);
+        unmarked.map(|(held, pid)| stop_of_shown(held, *pid)).take(COMMANDS_MAX).collect()
     }
 
     /// GPUs that cannot be used, and quarantined GPUs that work again.
@@ -994,6 +1062,13 @@ impl WorkerEvidence {
                 (None, Some(seen)) => excess_memory(gpu, seen)
                     .or_else(|| foreign_memory(context, gpu, seen))
                     .map_or(GpuCondition::Usable, GpuCondition::Full),
+                // Without a driver, no sample shows that a GPU is usable.
+                (None, None)
+                    if !sample.gpus_pending
+                        && worker.gpu_quarantine(*index).is_some_and(lost_grants::has_caused) =>
+                {
+                    GpuCondition::Usable
+                }
                 (None, None) => continue,
             };
 

@@ -9,11 +9,14 @@ use metrics::gauge;
 use parking_lot::{Mutex, MutexGuard};
 use portwarden_raft::ApplyObserver;
 use portwarden_table::{
-    Applied, Command, Event, InstanceName, Leader, Origin, WorkerName, WorkerPhase,
+    Allocation, Applied, Command, Event, InstanceName, Leader, Origin, WorkerName, WorkerPhase,
 };
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::evidence::{Drift, SampleContext, WorkerEvidence, attributed_gpus, orphaned};
+use super::evidence::{
+    Drift, SampleContext, WorkerEvidence, attributed_gpus, is_vacated, orphaned,
+};
 use super::usage::{Measurement, Measurements};
 use crate::common::problem::{Holder, Problem};
 
@@ -65,6 +68,8 @@ struct WorkerSamples {
     /// are.
     proposing: bool,
     measurement: Option<Arc<Measurement>>,
+    /// The released allocations whose calls wait for the next sample.
+    releases: Vec<(Arc<Allocation>, oneshot::Sender<bool>)>,
 }
 
 /// The part of the status that follows from the recent samples.
@@ -167,6 +172,11 @@ impl Sweeps {
         let samples = self.workers.entry(worker.name.clone()).or_default();
         let taken = samples.evidence.take(context);
         if taken.is_ok() {
+            let is_sampled = |(held, _): &mut (Arc<Allocation>, _)| held.version <= sample.revision;
+            for (held, verdict) in samples.releases.extract_if(.., is_sampled) {
+                let _ = verdict.send(is_vacated(&held, sample)); // the call may have timed out
+            }
+
             samples.unprovable = samples.evidence.unprovable(context);
             let revision = sample.revision;
             let gpus = sample.gpus.clone();
@@ -187,7 +197,7 @@ impl Sweeps {
         samples.has_failed = sample.has_failed();
         samples.is_unverified = worker.phase == WorkerPhase::Unverified;
         samples.closed = sample.not_listening.iter().take(NAMED_MAX + 1).cloned().collect();
-        samples.reported = reported_problems(context);
+        samples.reported = reported_problems(context, &samples.evidence);
         let has_drift = sample.drift != Drift::default();
         let has_problems = !samples.reported.is_empty() || !samples.unprovable.is_empty();
         if has_drift || has_problems || samples.is_unverified {
@@ -204,6 +214,14 @@ impl Sweeps {
         self.change_missing_gpus(missing_before, sample.missing_gpus);
 
         taken.map(|commands| if proposing { Vec::new() } else { commands })
+    }
+
+    pub(super) fn ask_if_vacated(&mut self, held: Arc<Allocation>) -> oneshot::Receiver<bool> {
+        let (sender, receiver) = oneshot::channel();
+        let releases = &mut self.workers.entry(held.worker.clone()).or_default().releases;
+        releases.retain(|(_, verdict)| !verdict.is_closed());
+        releases.push((held, sender));
+        receiver
     }
 
     pub(super) fn measurement(&self, worker: &WorkerName) -> Option<Arc<Measurement>> {
@@ -270,8 +288,9 @@ fn listed<'a>(mut names: impl Iterator<Item = &'a InstanceName>) -> String {
 }
 
 /// Describes the problems of a worker that its sample shows: a lasting unknown, foreign processes
-/// on granted GPUs, the agent's own findings about GPUs, gaps in the enforcement, and orphans.
-fn reported_problems(context: SampleContext<'_>) -> Vec<Problem> {
+/// on granted GPUs, the agent's own findings about GPUs, gaps in the enforcement, orphans, and
+/// programs that only their variables identify.
+fn reported_problems(context: SampleContext<'_>, evidence: &WorkerEvidence) -> Vec<Problem> {
     let sample = context.sample;
     let worker = || context.worker.name.clone();
     let mut problems = Vec::new();
@@ -299,6 +318,16 @@ fn reported_problems(context: SampleContext<'_>) -> Vec<Problem> {
     if let Some((held, pid)) = orphaned.next() {
         let count = 1 + orphaned.count() as u64;
         problems.push(Problem::OrphansRemain { count, holder: Holder::of(held), pid });
+    }
+
+    if let Some((name, pid)) = &evidence.kept_by_process
+        && let Some(held) = context.state.allocation(name)
+    {
+        problems.push(Problem::KeptByProcess { holder: Holder::of(held), pid: *pid });
+    }
+    if let Some(lost) = sample.lost.first() {
+        let (count, name) = (sample.lost.len() as u64, lost.name.clone());
+        problems.push(Problem::GrantsLost { worker: worker(), count, name, pid: lost.pid });
     }
     problems
 }

@@ -12,6 +12,7 @@ mod orphans;
 mod ports;
 mod reporting;
 mod restores;
+mod shown_grants;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -66,6 +67,9 @@ fn sample() -> Sample {
         in_use: BTreeMap::new(),
         handles: BTreeMap::new(),
         orphans: BTreeMap::new(),
+        shown: BTreeMap::new(),
+        lost: Vec::new(),
+        may_miss_lost: false,
         closed: BTreeSet::new(),
         gpus: BTreeMap::new(),
         gpu_faults: BTreeMap::new(),
@@ -214,10 +218,12 @@ impl Scene {
 
     fn evaluate(&mut self) -> Result<Vec<Command>, &'static str> {
         let worker = self.state.worker(&self.sample.worker).unwrap().clone();
+        let mut sample = self.sample.clone();
+        lost_grants::withhold(&mut sample);
         self.sweeps.evaluate(SampleContext {
             state: &self.state,
             worker: &worker,
-            sample: &self.sample,
+            sample: &sample,
             lifecycle: &lifecycle(),
             under: LEADER,
             now: Instant::now(),
