@@ -49,6 +49,12 @@ paths:
         Role: `reader`.
       parameters:
         - {name: selector, in: query, description: A selector on the labels of the allocation., schema: {type: string}}
+        - name: owner
+          in: query
+          description: >-
+            A caller, a team, or `*` for all owners. By default, a Unix user or a scheduler gets the instances of itself and
+            its team, and other roles get all.
+          schema: {type: string}
         - {name: port, in: query, description: The name of the port., schema: {type: string}}
       responses:
         "200":

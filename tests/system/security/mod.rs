@@ -2,4 +2,5 @@
 
 mod accounts;
 mod data_dirs;
+mod tenants;
 mod users;

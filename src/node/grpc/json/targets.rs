@@ -6,13 +6,15 @@
 //! fails, the whole request fails, and Prometheus keeps its current targets.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Response, Uri};
 use axum::response::IntoResponse as _;
 use itertools::Itertools as _;
+use portwarden_identity::{Principal, Role};
 use portwarden_proto::v1;
-use portwarden_table::{Invalid, PortName};
+use portwarden_table::{Invalid, Owner, PortName, State};
 use prost::Message as _;
 use prost::bytes::Bytes;
 use serde_json::{Value, json};
@@ -36,17 +38,17 @@ pub async fn targets<F: Future<Output = Result<Bytes, Status>>>(
     uri: &Uri,
     list: impl Fn(Bytes) -> F,
 ) -> Result<Response<Body>, Status> {
-    let (mut request, port) = parse(uri)?;
+    let Query { mut request, port, owners } = parse(uri, call.identity.caller.principal())?;
 
     let mut targets = Targets::default();
     loop {
         let page = list(request.encode_to_vec().into()).await?;
-        let port = port.clone();
+        let (port, owners, table) = (port.clone(), owners.clone(), api.node().table());
         let converted = convert(api, page.len(), call.deadline, move || {
             let page = v1::ListResponse::decode(page)
                 .map_err(|error| Status::internal(format!("cannot decode a page: {error}")))?;
-            let mut found =
-                page.allocations.iter().filter_map(|held| target(held, port.as_deref()));
+            let meant = page.allocations.iter().filter(|held| owners.include(held, &table.state));
+            let mut found = meant.filter_map(|held| target(held, port.as_deref()));
             Ok::<_, Status>((found.join(","), page.next_page_token))
         });
         let (found, next) = converted.await.map_err(errors::call)??;
@@ -60,16 +62,60 @@ pub async fn targets<F: Future<Output = Result<Bytes, Status>>>(
     }
 }
 
-/// Returns the request for the first page, and the name of the port.
-fn parse(uri: &Uri) -> Result<(v1::ListRequest, Option<String>), Status> {
+struct Query {
+    /// The request for the first page.
+    request: v1::ListRequest,
+    /// The name of the port.
+    port: Option<String>,
+    owners: Owners,
+}
+
+/// The owners whose instances a query means, as in `portwarden resolve` (decision 46).
+#[derive(Clone)]
+enum Owners {
+    All,
+    /// A team, or a caller. A caller keeps its name when it joins a team.
+    Named(Owner),
+    /// This caller and its team.
+    Own(Arc<Principal>),
+}
+
+impl Owners {
+    fn parse(owner: Option<&str>, caller: Option<&Arc<Principal>>) -> Result<Owners, Invalid> {
+        Ok(match (owner, caller) {
+            (Some("*"), _) => Owners::All,
+            (Some(owner), _) => Owners::Named(Owner::parse(owner)?),
+            (None, Some(caller)) if caller.is_user() || caller.role == Role::Scheduler => {
+                Owners::Own(caller.clone())
+            }
+            // A reader monitors the whole cluster, and each target has the label `owner`.
+            (None, _) => Owners::All,
+        })
+    }
+
+    fn include(&self, held: &v1::Allocation, state: &State) -> bool {
+        match self {
+            Owners::All => true,
+            Owners::Named(owner) => [&*held.owner, &*held.granted_by].contains(&owner.as_str()),
+            Owners::Own(caller) => {
+                let own = state.owner_of(Some(caller));
+                held.owner == own.as_str() || state.owner_named(Some(&held.granted_by)) == own
+            }
+        }
+    }
+}
+
+fn parse(uri: &Uri, caller: Option<&Arc<Principal>>) -> Result<Query, Status> {
     let mut fields = query_fields(uri)?;
     let selector = fields.remove("selector").unwrap_or_default();
     let port = fields.remove("port");
+    let owners =
+        Owners::parse(fields.remove("owner").as_deref(), caller).map_err(errors::invalid)?;
     if let Some(unknown) = fields.keys().next() {
-        return Err(errors::invalid(Invalid::new("query", unknown, "selector or port")));
+        return Err(errors::invalid(Invalid::new("query", unknown, "selector, owner or port")));
     }
     port.as_deref().map(PortName::parse).transpose().map_err(errors::invalid)?;
-    Ok((v1::ListRequest { selector, ..Default::default() }, port))
+    Ok(Query { request: v1::ListRequest { selector, ..Default::default() }, port, owners })
 }
 
 /// JSON objects with commas between them.

@@ -1,10 +1,11 @@
 //! `portwarden resolve`: prints the endpoints of instances, or keeps a file with them current
 //! (`resolve/template.rs`).
 //!
-//! [`discover`] decides which instances are listed. The list changes only
-//! after a successful read from the cluster, so an outage never empties it. Neither does a restore
+//! [`Owners`] and [`discover`] decide which instances are listed. The list changes only after a
+//! successful read from the cluster, so an outage never empties it. Neither does a restore
 //! ([`RestoreGrace`]).
 
+mod owners;
 mod template;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
+use self::owners::Owners;
 use self::template::Template;
 use crate::error::{not_found, timed_out};
 use crate::globals::Globals;
@@ -47,8 +49,9 @@ const RESTORE_GRACE: Duration = Duration::from_secs(60);
 
 The command prints HOST:PORT of each instance that is ready and was not asked
 to stop, in order of name. A NAME such as web means your own instance, or that
-of a scheduler. That of another user is bob/web. Every user can set any label,
-so use --owner with --selector on a shared cluster.
+of a scheduler. That of another user is bob/web. A selector finds the instances
+of your own user or scheduler, and of its team. For those of others, and with
+any other role, add --owner, --prefix or --all-owners.
 
 It leaves out private instances, and ports that do not listen at the address of
 their worker. It also leaves out instances that fail the checks of `run --ready`
@@ -125,30 +128,34 @@ struct Query {
     /// All instances with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
     #[arg(long, value_parser = parse::selector, default_value = "", hide_default_value = true)]
     selector: String,
-    /// Only instances of this owner, exactly as `list -o wide` shows it: unix:alice, @ml, or the
-    /// name of an access token
+    /// The instances of this owner: unix:alice, @ml, or the name of an access token [default: you
+    /// and your team]
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     owner: Option<String>,
-    /// Only instances whose names have this prefix; no other ordinary user can take alice/
+    /// The instances of all owners, although any caller can set any label
+    #[arg(long, conflicts_with = "owner", help_heading = "Other owners")]
+    all_owners: bool,
+    /// The instances whose names have this prefix; no other ordinary user can take alice/
     #[arg(long, conflicts_with = "name")]
     prefix: Option<String>,
     /// Name of the port; instances without it are left out [default: the first port]
     #[arg(long, value_name = "NAME", value_parser = parse::name::<PortName>)]
     port: Option<String>,
-    /// The Unix user who asks for a bare name. Other ordinary users could allocate that name to
-    /// take its traffic.
+    /// [`Query::meanings`] sets this field.
     #[arg(skip)]
-    asked_by: Option<String>,
+    owners: Owners,
 }
 
 impl Query {
     /// The queries for which a bare name can stand, in order of precedence: for the instance of
     /// this user or of `--owner`, and for that of a scheduler.
-    fn meanings(self, user: &User) -> Vec<Query> {
+    fn meanings(mut self, user: &User) -> Vec<Query> {
+        self.owners = self.owners_for(user);
         let Some(name) = self.name.clone().filter(|name| !name.contains('/')) else {
             return vec![self];
         };
-        let named = |name| Query { name: Some(name), ..self.clone() };
+        let owners = self.owner.clone().map_or(Owners::All, Owners::Named);
+        let named = |name| Query { name: Some(name), owners, ..self.clone() };
         match &self.owner {
             Some(owner) if is_user_name(owner) => {
                 vec![named(qualify_for(owner, &name)), self]
@@ -157,10 +164,20 @@ impl Query {
             _ if account::find_jobs(&name).is_ok_and(|jobs| jobs.is_active()) => {
                 vec![named(account::qualify(&name))]
             }
-            _ if user.is_unix_user => {
-                vec![named(user.own(&name)), Query { asked_by: Some(user.caller.clone()), ..self }]
-            }
+            _ if user.is_unix_user => vec![named(user.own(&name)), self],
             _ => vec![self],
+        }
+    }
+
+    fn owners_for(&self, user: &User) -> Owners {
+        let has_prefix = self.prefix.as_ref().is_some_and(|prefix| !prefix.is_empty());
+        match (&self.owner, &self.name) {
+            (Some(owner), _) => Owners::Named(owner.clone()),
+            _ if self.all_owners || has_prefix => Owners::All,
+            (None, Some(name)) if name.contains('/') => Owners::All,
+            (None, Some(_)) if user.is_unix_user => Owners::UserOrSchedulers(user.caller.clone()),
+            (None, Some(_)) => Owners::Schedulers,
+            (None, None) => Owners::Unidentified,
         }
     }
 
@@ -170,22 +187,31 @@ impl Query {
         client.follow(Filter { selector, name_prefix, ..Filter::default() })
     }
 
+    /// The allocations of all owners that have the name or the labels.
+    fn matching<'a>(&self, copy: &'a Follow) -> impl Iterator<Item = &'a v1::Allocation> {
+        let all = copy.allocations().values();
+        all.filter(|held| self.name.as_ref().is_none_or(|name| *name == held.name))
+    }
+
     fn instances(&self, copy: &Follow) -> Vec<Instance> {
-        let is_named =
-            |held: &v1::Allocation| self.name.as_ref().is_none_or(|name| *name == held.name);
-        let service =
-            copy.allocations().values().filter(|held| is_named(held) && self.accepts_owner(held));
+        let service = self.matching(copy).filter(|held| self.owners.include(held));
         let servers = discover(service, self.port.as_deref());
         servers.into_iter().map(|(held, port)| Instance::new(held, port)).collect()
     }
 
-    fn accepts_owner(&self, held: &v1::Allocation) -> bool {
-        let by = &held.granted_by;
-        match (&self.owner, &self.asked_by) {
-            (Some(owner), _) => *owner == held.owner,
-            (None, Some(user)) => by == user || by == "unix:root" || !is_user_name(by),
-            (None, None) => true,
+    /// Names the owners of the matching allocations, if the default of `--owner` excludes all.
+    fn describe_other_owners(&self, copy: &Follow) -> Option<String> {
+        if self.owner.is_some() || self.matching(copy).any(|held| self.owners.include(held)) {
+            return None;
         }
+
+        let owners = self.matching(copy).map(|held| &held.owner).sorted().dedup().collect_vec();
+        let (first, all) = (owners.first()?, owners.iter().join(", "));
+        let fact = match &self.name {
+            Some(name) => format!("{name} belongs to {all}"),
+            None => format!("only instances of {all} match {}", self.selector),
+        };
+        Some(format!("{fact}; if you mean that owner, add --owner {first}"))
     }
 
     /// Explains why the copy has no discoverable instance.
@@ -193,14 +219,17 @@ impl Query {
         let port =
             self.port.as_ref().map_or("a port".into(), |port| format!("a port named {port}"));
         let Some(name) = &self.name else {
-            let of = self.owner.as_ref().map_or(String::new(), |owner| format!(" of {owner}"));
+            let of = match &self.owners {
+                Owners::Named(owner) | Owners::Own { caller: owner, .. } => format!(" of {owner}"),
+                _ => String::new(),
+            };
             let named = self.prefix.as_ref().map_or(String::new(), |prefix| format!(" {prefix}*"));
             return format!("no BOUND instance{named}{of} with {port} matches {}", self.selector);
         };
 
         match copy.allocations().get(name) {
             None => format!("there is no allocation {name}"),
-            Some(held) if !self.accepts_owner(held) => format!("{name} belongs to {}", held.owner),
+            Some(held) if !self.owners.include(held) => format!("{name} belongs to {}", held.owner),
             Some(v1::Allocation { stop: Some(stop), .. }) => format!("{name} was {stop}"),
             Some(held) if held.is_private() => format!("{name} is private"),
             Some(held) if held.state() == State::Starting => format!("{name} is not ready yet"),
@@ -230,7 +259,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         let meanings = query.meanings(&account::user(&globals, &client).await?);
         // Without an instance, the error describes the name as it was typed.
         let query = choose(&client, &meanings).await?.unwrap_or(&meanings[meanings.len() - 1]);
-        return print(&look_up(&client, query).await?, &globals);
+        return print(&look_up(&client, query.clone()).await?, &globals);
     }
 
     let limit = match globals.timeout {
@@ -252,7 +281,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         }
     };
     tokio::select! {
-        error = publish_chosen(&client, &meanings, &publisher) => Err(error.into()),
+        error = publish_chosen(&client, &meanings, wait, &publisher) => Err(error),
         ended = consume => ended,
     }
 }
@@ -272,7 +301,7 @@ async fn choose<'a>(
     }
     for (rank, query) in meanings.iter().enumerate() {
         match names::look_up(client, query.name.as_deref().unwrap_or_default()).await {
-            Ok(Named::Granted(held)) if query.accepts_owner(&held) => return Ok(Some(query)),
+            Ok(Named::Granted(held)) if query.owners.include(&held) => return Ok(Some(query)),
             // The user's own instance is meant also while it waits.
             Ok(Named::Waiting(_)) if rank == 0 => return Ok(Some(query)),
             Err(error) if error.code() != Some(Code::NotFound) => return Err(error),
@@ -287,13 +316,14 @@ async fn choose<'a>(
 async fn publish_chosen(
     client: &Client,
     meanings: &[Query],
+    wait: bool,
     to: &watch::Sender<Instances>,
-) -> ClientError {
+) -> anyhow::Error {
     loop {
         match choose(client, meanings).await {
-            Ok(Some(query)) => return publish(client, query, to).await,
+            Ok(Some(query)) => return publish(client, query.clone(), wait, to).await,
             Ok(None) if to.borrow().is_none() => drop(to.send_replace(Some(Vec::new()))),
-            Err(error @ ClientError::Refused(_)) if to.borrow().is_none() => return error,
+            Err(error @ ClientError::Refused(_)) if to.borrow().is_none() => return error.into(),
             Ok(None) | Err(_) => {}
         }
         sleep(RETRY_DELAY).await;
@@ -301,12 +331,16 @@ async fn publish_chosen(
 }
 
 /// Returns the current instances. It is an error if there is none.
-async fn look_up(client: &Client, query: &Query) -> anyhow::Result<Vec<Instance>> {
+async fn look_up(client: &Client, mut query: Query) -> anyhow::Result<Vec<Instance>> {
+    query.owners.identify(client).await?;
     let mut copy = query.follow(client);
     copy.next().await?;
     let found = query.instances(&copy);
     if !found.is_empty() {
         return Ok(found);
+    }
+    if let Some(others) = query.describe_other_owners(&copy) {
+        return Err(not_found(others));
     }
 
     let mut why = query.describe_absence(&copy);
@@ -378,37 +412,66 @@ impl RestoreGrace {
     }
 }
 
-/// Publishes each change of the instances, and retries after errors. Returns only if the cluster
-/// refuses the first listing, which means that the flags or the credentials are wrong.
-async fn publish(client: &Client, query: &Query, to: &watch::Sender<Instances>) -> ClientError {
+/// Publishes each change of the instances, and retries after errors. Returns only if the flags or
+/// the credentials seem to be wrong: the cluster refuses the first listing, or without `wait`, that
+/// listing has only the servers of other owners.
+///
+/// Later, the list becomes empty with the caller's last server. Its ports may go to other owners.
+async fn publish(
+    client: &Client,
+    mut query: Query,
+    wait: bool,
+    to: &watch::Sender<Instances>,
+) -> anyhow::Error {
     let mut copy = query.follow(client);
     let mut is_failing = false;
+    let mut has_only_others = false;
     let mut grace = RestoreGrace::default();
 
     loop {
-        match copy.next().await {
-            Ok(_) => {
-                if std::mem::take(&mut is_failing) {
-                    output::note("the cluster responds again");
-                }
-                let found = Some(grace.complete(Revision(copy.revision()), query.instances(&copy)));
-                if *to.borrow() != found {
-                    to.send_replace(found);
-                }
-            }
-            Err(error)
-                if to.borrow().is_none() && !matches!(error, ClientError::Unavailable { .. }) =>
-            {
+        let is_first = to.borrow().is_none();
+        if let Err(error) = read_change(client, &mut query.owners, &mut copy, is_first).await {
+            if is_first && !matches!(error.downcast_ref(), Some(ClientError::Unavailable { .. })) {
                 return error;
             }
-            Err(error) => {
-                if !std::mem::replace(&mut is_failing, true) {
-                    output::note(&format!("cannot read the instances; retrying: {error}"));
-                }
-                sleep(RETRY_DELAY).await;
+            if !std::mem::replace(&mut is_failing, true) {
+                output::note(&format!("cannot read the instances; retrying: {error}"));
             }
+            sleep(RETRY_DELAY).await;
+            continue;
+        }
+        if std::mem::take(&mut is_failing) {
+            output::note("the cluster responds again");
+        }
+
+        let others = query.describe_other_owners(&copy);
+        match &others {
+            Some(others) if is_first && !wait => return not_found(others),
+            Some(others) if !has_only_others => output::note(others),
+            _ => {}
+        }
+        has_only_others = others.is_some();
+
+        let found = Some(grace.complete(Revision(copy.revision()), query.instances(&copy)));
+        if *to.borrow() != found {
+            to.send_replace(found);
         }
     }
+}
+
+/// Waits for the first listing, or for a change of the allocations or of the caller's team.
+async fn read_change(
+    client: &Client,
+    owners: &mut Owners,
+    copy: &mut Follow,
+    is_first: bool,
+) -> anyhow::Result<()> {
+    owners.identify(client).await?;
+    tokio::select! {
+        update = copy.next() => drop(update?),
+        () = owners.follow_team(client), if !is_first => {}
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,0 +1,81 @@
+//! Unix users and schedulers that share a cluster, and use the same labels and names.
+
+use portwarden_runner::machine::Machine;
+use serde_json::Value;
+
+const CLAIM: &str = "--worker w1 --ports 1 --label app=llm --bound";
+
+/// Creates an access token, and returns the flag that uses it.
+fn token(machine: &Machine, name: &str, flags: &str) -> String {
+    machine.cli("root", &format!("token create {name} {flags} --file /tmp/{name}")).ok();
+    format!("--token-file /tmp/{name}")
+}
+
+/// Sends an HTTP request with the token of this name.
+fn curl(machine: &Machine, token: &str, flags: &str, path: &str) -> Value {
+    let header = format!("printf 'Authorization: Bearer %s' $(cat /tmp/{token})");
+    let curl = "curl -sS --noproxy '*' -H @- --cacert /var/lib/portwarden/ca/ca.crt";
+    let line = format!("{header} | {curl} {flags} 'https://127.0.0.1:7601{path}'");
+    serde_json::from_str(&machine.output("root", &line)).expect("JSON")
+}
+
+/// Joins one field of all items with spaces.
+fn join(items: &Value, pointer: &str) -> String {
+    let items = items.as_array().unwrap_or_else(|| panic!("{items} is no array"));
+    items.iter().filter_map(|item| item.pointer(pointer)?.as_str()).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn discovery_leads_to_no_other_tenant() {
+    let machine = Machine::new();
+    let _up = machine.up("root", "--worker w1");
+    let [llm, rival] = ["llm", "rival"].map(|name| token(&machine, name, "--role scheduler"));
+    let reader = token(&machine, "reader", "--role reader");
+    machine.cli("alice", &format!("allocate of-alice {CLAIM}")).ok();
+    machine.cli("root", &format!("allocate of-llm {CLAIM} {llm}")).ok();
+    machine.cli("root", &format!("allocate of-rival {CLAIM} {rival}")).ok();
+    let resolve =
+        |user, flags: &str| machine.cli(user, &format!("resolve --selector app=llm {flags}"));
+    let found = |user, flags: &str| join(&resolve(user, &format!("{flags} -o json")).ok(), "/name");
+    let targets = |token, query: &str| {
+        let path = format!("/prometheus/targets?selector=app%3Dllm{query}");
+        join(&curl(&machine, token, "", &path), "/labels/instance")
+    };
+    let all = "of-alice of-llm of-rival";
+
+    assert_eq!([found("alice", ""), found("alice", "--prefix ''")], ["of-alice"; 2]);
+    assert_eq!([found("root", &llm), targets("llm", "")], ["of-llm"; 2]);
+    resolve("bob", "").refused(3, "only instances of llm, rival, unix:alice match app=llm");
+    resolve("root", "").refused(3, "only instances of");
+    resolve("root", &reader).refused(2, "add --owner");
+    assert_eq!(
+        [found("bob", "--prefix of-"), found("root", &format!("{reader} --all-owners"))],
+        [all; 2]
+    );
+    assert_eq!([targets("reader", ""), targets("llm", "&owner=*")], [all; 2]);
+
+    machine.cli("root", &format!("resolve of-alice {llm}")).refused(3, "belongs to unix:alice");
+    machine.cli("root", &format!("resolve of-alice {llm} --owner unix:alice")).ok();
+    machine.cli("root", &format!("resolve of-llm {reader}")).ok();
+
+    // Bob has no server, so his file stays as it is until he joins a team.
+    machine.sh("bob", "echo old >~/list; echo '{{ instances | length }}' >~/template").ok();
+    let template = "--template ~/template --to ~/list";
+    resolve("bob", template).refused(3, "only instances of");
+    let router = machine.spawn("bob", &format!("resolve --selector app=llm {template} --wait"));
+    router.wait_for_stderr("only instances of");
+    assert_eq!(machine.output("bob", "cat ~/list"), "old");
+
+    machine.cli("root", "quota team @ml unix:alice unix:bob token:llm").ok();
+    machine.wait_for_output("bob", "cat ~/list", "2");
+    machine.cli("root", &format!("allocate of-team {CLAIM} {llm}")).ok();
+    assert_eq!([found("bob", ""), targets("llm", "")], ["of-alice of-llm of-team"; 2]);
+    let of_llm = [found("carol", "--owner llm"), targets("reader", "&owner=llm")];
+    assert_eq!(of_llm, ["of-llm of-team"; 2]);
+
+    // The ports of ended servers must leave the file, although another tenant still matches.
+    for name in ["of-alice", "of-llm", "of-team"] {
+        machine.cli("root", &format!("release {name} --force --yes")).ok();
+    }
+    machine.wait_for_output("bob", "cat ~/list", "0");
+}
