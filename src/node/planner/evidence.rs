@@ -12,6 +12,9 @@ pub trait Evidence {
     /// The last report of the server's `run`. `None` if the server has no checks, or if this
     /// leader has received no report yet.
     fn checks_of(&self, name: &InstanceName) -> Option<Checks>;
+
+    /// Whether the access token or the certificate with this name no longer works.
+    fn is_revoked(&self, caller: &str) -> bool;
 }
 
 /// The way in which a server has failed. The table does not store the ends of allocations.

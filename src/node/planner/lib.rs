@@ -60,6 +60,9 @@
 //! 5. **Queue an *alternative* for each crash-looping server:** a second request, which avoids that
 //!    server's place. Rule 2 stops the server once the alternative is granted.
 //!
+//! A new service skips rules 3 to 5 while a revoked token has servers under its name
+//! (`revoked.rs`).
+//!
 //! The response then offers each uncollected grant to one replica at a time (`report.rs`).
 //!
 //! # Invariants
@@ -85,6 +88,7 @@ mod obstacle;
 #[cfg(any(test, feature = "testing"))]
 mod promises;
 mod report;
+mod revoked;
 mod rules;
 mod servers;
 mod service;

@@ -35,6 +35,8 @@ pub struct Memory {
     /// The position of the first server to try for a replacement in place. Earlier calls have tried
     /// those before it in vain.
     pub(crate) next_candidate: usize,
+    /// The service has had a server or a request since its last deletion.
+    pub(crate) has_started: bool,
 }
 
 #[derive(Debug)]
@@ -86,6 +88,7 @@ impl Memory {
             servers: BTreeMap::new(),
             slots: BTreeMap::new(),
             next_candidate: 0,
+            has_started: false,
         }
     }
 
@@ -98,6 +101,7 @@ impl Memory {
     /// `now` is any monotonic time.
     pub(crate) fn record_call(&mut self, service: &Service, now: Duration) {
         self.calls.record(service, now);
+        self.has_started &= service.template.is_some();
         self.failed_starts.retain_versions(|claim| self.calls.is_wanted(claim));
         self.slots.retain(|_, starts| now < starts.last + FAILURE_TTL);
     }
@@ -115,6 +119,8 @@ impl Memory {
         min_ready: Duration,
         evidence: &impl Evidence,
     ) {
+        self.has_started |= !roster.servers.is_empty() || roster.requests().next().is_some();
+
         let is_present = |name: &InstanceName| {
             roster.servers.binary_search_by(|server| server.name().cmp(name)).is_ok()
         };

@@ -161,6 +161,16 @@ impl Obstacle {
         Obstacle::about(ObstacleKind::ForeignServer, held, &predicate)
     }
 
+    /// `prefix` is the beginning of the names of that token's servers.
+    pub(crate) fn revoked_token(held: &Allocation, prefix: &str) -> Obstacle {
+        let caller = held.grant.by.as_deref().unwrap_or_default();
+        let predicate = format!(
+            "still runs for {caller}, which has no valid access token; call with a new token of \
+             that name, or run `portwarden stop --prefix {prefix} --for-good`"
+        );
+        Obstacle::about(ObstacleKind::ForeignServer, held, &predicate)
+    }
+
     pub(crate) fn settling(server: &Server, history: ServerHistory) -> Obstacle {
         let predicate = match server.status {
             AllocationStatus::Starting => "is starting".to_string(),

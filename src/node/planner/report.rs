@@ -9,6 +9,7 @@ use portwarden_table::{Allocation, AllocationStatus, Millis, State};
 use crate::evidence::Evidence;
 use crate::memory::Memory;
 use crate::obstacle::Obstacle;
+use crate::revoked::server_of_revoked_token;
 use crate::servers::{Roster, Server};
 use crate::service::{Call, Service};
 
@@ -67,13 +68,16 @@ pub fn report(
     let is_up_to_date = |server: &&Server| service.has_version(&server.held.claim);
     let ready = || roster.servers.iter().filter(is_ready);
     let staying = ready().filter(is_up_to_date).filter(|server| !server.is_on_draining_worker());
+    let of_revoked_token = server_of_revoked_token(state, call, memory, evidence);
     let is_complete = staying.count() == service.count
         && roster.servers.iter().filter(|server| is_managed(server)).count() == service.count
-        && roster.requests().next().is_none();
+        && roster.requests().next().is_none()
+        && of_revoked_token.is_none();
 
     if let Some((other, left)) = memory.calls.disagreement(service) {
         obstacles.push(Obstacle::disagreement(other, left, service));
     }
+    obstacles.extend(of_revoked_token);
     obstacles.extend(roster.foreign.as_deref().map(Obstacle::foreign));
     if !is_complete {
         obstacles.extend(failed_start(service, &roster, memory));

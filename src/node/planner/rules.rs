@@ -15,6 +15,7 @@ use crate::evidence::Evidence;
 use crate::failed_starts::Avoid;
 use crate::memory::Memory;
 use crate::obstacle::Obstacle;
+use crate::revoked::server_of_revoked_token;
 use crate::servers::{Roster, Server, is_over_quota, slot_of};
 use crate::service::{Call, Template, as_alternative};
 
@@ -66,7 +67,9 @@ pub fn plan(
         planner.withdraw_unwanted();
         planner.stop_surplus();
     }
-    if let Some(template) = &service.template {
+    if let Some(template) = &service.template
+        && server_of_revoked_token(state, call, planner.memory, evidence).is_none()
+    {
         planner.request_missing(template);
         if has_seen_all_replicas {
             planner.replace(template);

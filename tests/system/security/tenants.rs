@@ -1,7 +1,7 @@
 //! Unix users and schedulers that share a cluster, and use the same labels and names.
 
 use portwarden_runner::machine::Machine;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const CLAIM: &str = "--worker w1 --ports 1 --label app=llm --bound";
 
@@ -78,4 +78,32 @@ fn discovery_leads_to_no_other_tenant() {
         machine.cli("root", &format!("release {name} --force --yes")).ok();
     }
     machine.wait_for_output("bob", "cat ~/list", "0");
+}
+
+#[test]
+fn service_does_not_double_with_a_renamed_token() {
+    let machine = Machine::new();
+    let _up = machine.up("root", "--worker w1");
+    let [_, new, _] = ["old", "new", "rival"].map(|name| token(&machine, name, "--role scheduler"));
+    let reconcile = |token, request: &Value| {
+        let flags = format!("-H content-type:application/json -d '{request}'");
+        curl(&machine, token, &flags, "/portwarden.v1.Allocator/Reconcile")
+    };
+    let claim = json!({"ports": [{"count": 1}]});
+    let two = json!({"service": "llm", "count": 2, "version": "v1", "claim": claim});
+    let stop_all = json!({"service": "llm", "stopAll": true});
+    let callers = |response: &Value| join(&response["servers"], "/grantedBy");
+    assert_eq!(callers(&reconcile("old", &two)), "old old");
+    assert_eq!(callers(&reconcile("rival", &two)), "rival rival");
+
+    machine.cli("root", "token revoke old").ok();
+    let response = reconcile("new", &two);
+    assert_eq!(callers(&response), "");
+    assert_eq!(reconcile("new", &stop_all)["progress"]["complete"], false);
+
+    let summary = response["progress"]["summary"].as_str().expect("a summary");
+    let advice = summary.split('`').nth(1).expect("a command");
+    machine.sh("root", &format!("{advice} --yes {new}")).ok();
+    assert_eq!(reconcile("new", &stop_all)["progress"]["complete"], true);
+    assert_eq!(callers(&reconcile("new", &two)), "new new");
 }

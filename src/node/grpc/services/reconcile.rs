@@ -68,6 +68,10 @@ impl Method for Reconcile {
         let call = Call::new(service.clone(), context.caller.principal().cloned());
         let term = node.leads().ok_or(CallError::NotLeader { leader: None })?;
         let turn = services.service_turns.wait_for_turn(term, &call, context.deadline).await?;
+        if let Some(certificate) = &context.certificate {
+            services.service_turns.record_certificate(&certificate.name);
+        }
+
         let mut round =
             Round { services: services.clone(), context: context.clone(), call, term, turn };
         if round.turn.has_step_in_flight {
@@ -261,6 +265,20 @@ impl Evidence for NodeEvidence<'_> {
         };
         let report = self.services.check_reports.of(name);
         report.or_else(|| is_silent().then_some(Checks::PassedFor(Duration::ZERO)))
+    }
+
+    fn is_revoked(&self, caller: &str) -> bool {
+        let table = self.services.node().table();
+        let token = table.state.access_tokens().with_name(caller);
+        let has_token =
+            token.is_some_and(|token| token.expires_at.is_none_or(|at| wall_clock() < at));
+
+        // A cluster of `serve` has no list of certificates, so only a call shows that one exists.
+        let certificates = table.state.certificates();
+        let has_certificate = certificates.accepts_name(caller)
+            && (certificates.has_records()
+                || self.services.service_turns.has_seen_certificate(caller));
+        !has_token && !has_certificate
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use portwarden_identity::{Principal, Role, Scope};
+use portwarden_identity::{CertificateId, Principal, Role, Scope};
 use portwarden_planner::Checks;
 use portwarden_proto::{methods, v1};
 use portwarden_server::LocalCalls as _;
@@ -39,8 +39,9 @@ pub(super) async fn call(
     request: v1::ReconcileRequest,
 ) -> v1::ReconcileResponse {
     let (path, request) = (methods::RECONCILE.info.path, request.encode_to_vec().into());
+    let certificate = Some(CertificateId { name: caller.into(), fingerprint: [0; 32] });
     let (caller, deadline) = (scheduler(caller, ""), Instant::now() + Duration::from_secs(60));
-    let response = node.services.call(path, request, "", Some(caller), None, deadline).await;
+    let response = node.services.call(path, request, "", Some(caller), certificate, deadline).await;
     v1::ReconcileResponse::decode(response.unwrap()).unwrap()
 }
 

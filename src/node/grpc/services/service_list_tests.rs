@@ -56,7 +56,7 @@ fn on(worker: &str, service: &str) -> v1::ReconcileRequest {
 }
 
 #[tokio::test(start_paused = true)]
-async fn first_fleet_of_a_rotated_token_is_abandoned() {
+async fn service_of_a_renamed_token_is_abandoned_and_not_doubled() {
     let node = TestNode::start().await;
     start_server(&node, scheduler("old", ""), "llm").await;
     advance(ABANDON_TIMEOUT - Duration::from_secs(10)).await;
@@ -72,7 +72,9 @@ async fn first_fleet_of_a_rotated_token_is_abandoned() {
         assert_eq!((new.caller.as_str(), new.state()), ("new", State::Degraded));
         assert_eq!((old.state(), old.count, old.ready), (State::Abandoned, Some(1), 1));
         assert!(old.summary.contains(&format!("stop --prefix {}", old.server_prefix)));
-        assert!(old.has_server(&old.servers[0]) && !old.has_server(&new.servers[0]));
+        assert_eq!(new.servers, []);
+        assert_eq!(new.obstacles[0].kind(), v1::obstacle::Kind::ForeignServer);
+        assert!(old.has_server(&old.servers[0]) && !new.has_server(&old.servers[0]));
     }
 }
 

@@ -5,7 +5,7 @@
 //!
 //! Observers read only the summary of each service's last call, which needs no turn.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,6 +81,8 @@ struct Registry {
     reachable_since: Option<Instant>,
     /// The newest call that each identity has lost by an eviction.
     evicted_calls: BTreeMap<Option<Arc<str>>, Instant>,
+    /// The names of the certificates with which calls have arrived.
+    certificates: BTreeSet<Arc<str>>,
 }
 
 struct Entry {
@@ -121,6 +123,15 @@ impl ServiceTurns {
     ) -> Result<ServiceTurn, CallError> {
         let state = self.registry.lock().find_or_add(term, call, self.desired_state_ttl)?;
         timeout_at(deadline, state.lock_owned()).await.map_err(|_| CallError::Expired)
+    }
+
+    pub(super) fn record_certificate(&self, name: &Arc<str>) {
+        self.registry.lock().certificates.insert(name.clone());
+    }
+
+    /// Whether a call of this term had a certificate with this name.
+    pub(super) fn has_seen_certificate(&self, name: &str) -> bool {
+        self.registry.lock().certificates.contains(name)
     }
 
     pub(super) fn last_summary(&self, term: Leader, call: &Call) -> Option<Arc<Summary>> {

@@ -59,6 +59,8 @@ enum Line {
     /// From now on, no `run` reports its checks.
     LoseCheckReports,
     KillReplica(String),
+    /// Revokes the access token of a caller.
+    Revoke(String),
     /// The replica loses its next response that has a grant.
     LoseResponse(String),
     /// Lets seconds pass. Prints the events, the fewest ready servers, and the progress. With the
@@ -158,6 +160,7 @@ impl goldenscript::Runner for Runner {
             Line::Load(seconds) => world.load_s = Some(*seconds),
             Line::LoseCheckReports => world.loses_check_reports = true,
             Line::KillReplica(name) => world.remove_replica(name),
+            Line::Revoke(caller) => drop(world.revoked.insert(caller.clone())),
             Line::LoseResponse(name) => {
                 world.replicas.get_mut(name).ok_or("no such replica")?.lost_responses = 1;
             }

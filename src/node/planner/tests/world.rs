@@ -56,6 +56,8 @@ pub struct World {
     pub load_s: Option<u64>,
     /// No report of a check reaches the leader.
     pub loses_check_reports: bool,
+    /// The callers whose access tokens are revoked.
+    pub revoked: BTreeSet<String>,
     /// The steps, the starts and the ends since the last output.
     pub timeline: Vec<String>,
     /// The number of commands that calls have proposed.
@@ -517,6 +519,10 @@ impl Evidence for World {
 
     fn checks_of(&self, name: &InstanceName) -> Option<crate::Checks> {
         self.programs.get(name).filter(|_| !self.loses_check_reports)?.checks()
+    }
+
+    fn is_revoked(&self, caller: &str) -> bool {
+        self.revoked.contains(caller)
     }
 }
 
