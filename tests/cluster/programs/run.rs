@@ -8,6 +8,7 @@ use std::io::Read as _;
 use std::net::{Ipv4Addr, TcpStream};
 use std::process::Command;
 
+use itertools::Itertools as _;
 use portwarden_runner::cli::binary;
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::gpus::one_gpu;
@@ -136,15 +137,18 @@ fn children_that_run_has_inherited_are_left_alone() {
 fn run_requests_no_huge_pages_and_leaves_them_to_its_program() {
     let cluster = Cluster::start(1);
     worker_here(&cluster, 2);
-    let script = "grep THP_enabled /proc/self/status; grep VmFlags /proc/$PPID/smaps";
+    let script = "grep THP_enabled /proc/self/status; grep -E '^(Size|VmFlags)' /proc/$PPID/smaps";
     let run = cluster.cli(&["run", "--worker", "w", "--ports", "1", "--", "sh", "-c", script]);
     let output = run.stdout();
 
     let (of_program, mappings_of_run) = output.split_once('\n').expect("two parts");
     let own_status = std::fs::read_to_string("/proc/self/status").expect("the status");
     assert!(own_status.lines().any(|line| line == of_program), "{of_program}");
-    assert!(mappings_of_run.contains("VmFlags"), "{}", run.stderr());
-    assert!(!mappings_of_run.split_whitespace().any(|flag| flag == "hg"), "{mappings_of_run}");
+
+    // The heap is the largest mapping. mimalloc maps an index of 2 MiB before we can set options.
+    let kib = |size: &str| size.split_whitespace().find_map(|word| word.parse::<u64>().ok());
+    let (_, flags) = mappings_of_run.lines().tuples().max_by_key(|(size, _)| kib(size)).unwrap();
+    assert!(flags.starts_with("VmFlags") && !flags.contains(" hg"), "{flags}");
 }
 
 /// An inference engine chose its own second port, and another instance held that port. In
