@@ -46,8 +46,8 @@ enum Accepts {
 }
 
 impl GrantSearch {
-    /// Reads the environments if an allocation or a restore needs that, and adds the users of unread
-    /// processes to the sample. This blocks.
+    /// Reads the environments if an allocation or a restore needs that, and adds the users of
+    /// unread processes to the sample. This blocks.
     pub fn run(
         &mut self,
         host: &dyn Host,

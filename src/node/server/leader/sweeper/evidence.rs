@@ -1025,8 +1025,8 @@ impl WorkerEvidence {
         commands
     }
 
-    /// Allocations whose starts have failed or whose servers seem dead, although a process still has
-    /// their variables. `count_gone` must have counted the sample.
+    /// Allocations whose starts have failed or whose servers seem dead, although a process still
+    /// has their variables. `count_gone` must have counted the sample.
     fn stop_shown(&mut self, context: SampleContext<'_>) -> Vec<Command> {
         let SampleContext { state, worker, sample, .. } = context;
         let kept = sample.shown.iter().filter_map(|(name, (token, pid))| {
