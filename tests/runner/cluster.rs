@@ -141,6 +141,11 @@ impl Cluster {
         let own = own.and_then(|(_, value)| value).unwrap_or_default().display();
         command.env("FAILPOINTS", format!("ignore-lack-of-cpu=return;{own}"));
 
+        // A new founder at an unused address need not listen for former members.
+        if self.nodes.len() == 1 && !self.nodes[at].log_path.exists() {
+            command.env("PORTWARDEN_IGNORE_OTHER_CLUSTERS", "true");
+        }
+
         self.nodes[at].start(&mut command).expect("the node starts");
     }
 

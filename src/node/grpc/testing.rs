@@ -111,7 +111,11 @@ impl TestNode {
             advertise_peer: PEER_ADDRESS.into(),
             advertise: String::new(),
             snapshot_every: 20_000,
-            upkeep: Upkeep { low_space_bytes: 0, ..Upkeep::default() },
+            upkeep: Upkeep {
+                low_space_bytes: 0,
+                ignores_other_clusters: true,
+                ..Upkeep::default()
+            },
             lifecycle: Lifecycle::default(),
             backups: None,
             initial_sizing: None,

@@ -27,8 +27,9 @@
 //! incarnations are no secrets, but only the node itself has the key of its certificate. A member
 //! is not bound yet if an operator has just added it, or if the cluster has just begun to use TLS.
 //! Its calls are then accepted if its address shows the same certificate as the caller. A
-//! certificate that belongs to no member only permits joining, and a probe without effect. In a
-//! cluster that records its certificates, the membership also has the key of each member.
+//! certificate that belongs to no member only permits joining, a probe without effect, and evidence
+//! of a second cluster (decision 35). In a cluster that records its certificates, the membership
+//! also has the key of each member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -82,8 +82,6 @@ const REASONS_MAX: usize = 8;
 /// `status` reports a member that has accepted no entries for this time. With a shorter time it
 /// would report every restart and every change of the leader.
 const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(3);
-/// How long `status` reports a call from another cluster. A running cluster calls every second.
-const FOREIGN_CALL_TTL: Duration = Duration::from_secs(3);
 /// How long a node can take to show its certificate.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout and interval of the probes that check a shutdown request.
@@ -202,11 +200,10 @@ impl PeerNetwork {
         *self.foreign_call.lock() = Some((cluster.into(), Instant::now()));
     }
 
-    /// The id of another running cluster that has a member with the id and the address of this
-    /// node.
-    pub fn foreign_caller(&self) -> Option<String> {
+    /// The id of another cluster that has called this node as its member within this time.
+    pub fn foreign_caller(&self, within: Duration) -> Option<String> {
         let (cluster, at) = self.foreign_call.lock().clone()?;
-        (at.elapsed() < FOREIGN_CALL_TTL).then_some(cluster)
+        (at.elapsed() < within).then_some(cluster)
     }
 
     /// Raft connects only to the keys of members. Otherwise a former voter with the key of the CA

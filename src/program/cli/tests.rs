@@ -314,8 +314,8 @@ fn up_and_dev_take_every_setting_of_serve_or_refuse_it() {
             }
         }
         refused.retain(|flag| *flag != "join" || name != "dev");
-        let expected =
-            "id initial-cluster expect advertise advertise-peer insecure bootstrap-token-file";
+        let expected = "id initial-cluster expect ignore-other-clusters advertise advertise-peer \
+                        insecure bootstrap-token-file";
         assert_eq!(refused.join(" "), expected, "{name}");
     }
 }

@@ -101,7 +101,9 @@ impl Cluster {
         }
 
         let mut servers = Vec::new();
-        for (config, listeners) in bound {
+        for (mut config, listeners) in bound {
+            // All members run in this process, so none can be left from an earlier cluster.
+            config.upkeep.ignores_other_clusters = true;
             let config = NodeConfig {
                 entry: ClusterStart::Create(members.clone()),
                 advertise_peer: members[&config.id].clone(),

@@ -54,6 +54,10 @@ pub struct Options {
     #[arg(long, value_name = "NODES", help_heading = "Voters")]
     #[arg(value_parser = value_parser!(u32).range(1..=INITIAL_NODES_MAX as i64))]
     expect: Option<u32>,
+    /// Grant ports and GPUs even if another cluster calls this node as its member, or has replaced
+    /// its cluster; only safe if the two share no workers
+    #[arg(long, value_parser = BoolishValueParser::new(), help_heading = "Voters")]
+    ignore_other_clusters: bool,
     /// Address at which clients reach this node [default: that of --listen]
     #[arg(long, value_name = "HOST:PORT", help_heading = "Network")]
     advertise: Option<HostPort>,
@@ -130,6 +134,7 @@ impl Options {
             ));
         }
         plan.config.initial_sizing = self.expect.map(|nodes| settings.sizing(nodes)).transpose()?;
+        plan.config.upkeep.ignores_other_clusters = self.ignore_other_clusters;
 
         plan.config.advertise = self.advertise(plan.clients)?;
         (plan.config.entry, plan.config.advertise_peer) = self.entry(&plan)?;
@@ -420,6 +425,7 @@ mod tests {
             checkpoint_every: 0,
             low_space_bytes: 8 << 20,
             history: Retention { age_ms: 60_000, bytes: 0 },
+            ignores_other_clusters: false,
         };
         assert_eq!((config.snapshot_every, config.upkeep), (10, upkeep));
         for (flags, says) in [

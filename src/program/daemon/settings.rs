@@ -155,6 +155,7 @@ impl Settings {
                 age_ms: self.history_age.map_or(default.history.age_ms, ms),
                 bytes: self.history_size.unwrap_or(default.history.bytes),
             },
+            ..default
         }
     }
 

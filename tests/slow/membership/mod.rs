@@ -6,3 +6,4 @@ mod members;
 mod moves;
 mod second_cluster;
 mod sizing;
+mod wrong_cluster;

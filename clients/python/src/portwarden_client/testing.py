@@ -101,7 +101,12 @@ class Cluster:
         members = ",".join(f"{member}={peer}" for member, peer in self._peers.items())
         flags = [f"--id={id}", f"--data-dir={self.directory}/{id}", f"--initial-cluster={members}"]
         flags += [f"--listen={self.endpoints[id - 1]}", f"--listen-peer={self._peers[id]}"]
-        self._nodes[id] = self._spawn(f"node{id}", "serve", *flags, *self._serve_flags[id])
+        flags += self._serve_flags[id]
+
+        # A new founder at an unused address need not listen for former members.
+        is_new = len(self._peers) == 1 and not (self.directory / f"node{id}.log").exists()
+        variables = {"PORTWARDEN_IGNORE_OTHER_CLUSTERS": "true"} if is_new else {}
+        self._nodes[id] = self._spawn(f"node{id}", "serve", *flags, **variables)
 
     def kill(self, id: int) -> None:
         """Ends a node with SIGKILL."""
@@ -209,11 +214,11 @@ class Cluster:
         kept = {key: text for key, text in os.environ.items() if not key.startswith("PORTWARDEN_")}
         return {**kept, "PORTWARDEN_CLIENT_CONFIG": os.devnull, "PORTWARDEN_ONLY_ENDPOINTS": "true"}
 
-    def _spawn(self, log: str, *command: str) -> subprocess.Popen[bytes]:
+    def _spawn(self, log: str, *command: str, **variables: str) -> subprocess.Popen[bytes]:
         with open(self.directory / f"{log}.log", "ab") as output:
             return subprocess.Popen(
                 [self._binary, *command],
-                env=self._environment(),
+                env={**self._environment(), **variables},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,

@@ -134,9 +134,23 @@ async fn await_response(
     context: &Context,
 ) -> Result<v1::AwaitResponse, Failure> {
     let response = services.node().with_state(|state| state_of(state, claims, context));
-    if response.waiting.is_none() {
-        return Ok(response);
+    let response = match response.waiting {
+        Some(_) => response_with_place(services, claims, context).await?,
+        None => response,
+    };
+
+    if response.allocations.iter().any(|held| !held.confirmed) {
+        services.node().admit_handover(context.deadline).await?;
     }
+    Ok(response)
+}
+
+/// The request may have left the queue before this response is built.
+async fn response_with_place(
+    services: &Services,
+    claims: &ClaimIds,
+    context: &Context,
+) -> Result<v1::AwaitResponse, Failure> {
     let turn = services.api.inner.builders.turn(context.deadline).await?;
     let (services, claims, context) = (services.clone(), claims.clone(), context.clone());
     let with_place = move || {

@@ -151,14 +151,18 @@ impl PeerNetwork {
         }
     }
 
-    /// Returns the id of the cluster to which the node at an address belongs, or `None` without a
-    /// response. The probe names no sender, so that nodes of other clusters accept it.
-    pub async fn cluster_at(&self, peer_addr: &str, timeout: Duration) -> Option<String> {
+    /// Returns the state of the node at an address, or `None` without a response. The probe names
+    /// no sender, so that nodes of other clusters accept it.
+    pub async fn probe_anonymously(
+        &self,
+        peer_addr: &str,
+        timeout: Duration,
+    ) -> Option<proto::ProbeResponse> {
         let request =
             proto::ProbeRequest { header: Some(Default::default()), ..Default::default() };
         let mut rpc = self.rpc(Lane::Probes, peer_addr).ok()?;
         let call = async move { rpc.probe(request).await };
-        Some(self.call_with_limit(timeout, call).await?.ok()?.cluster)
+        self.call_with_limit(timeout, call).await?.ok()
     }
 
     /// Sends an empty probe and returns the response as it is. `None`: there was no response in

@@ -70,7 +70,8 @@ impl Links {
         broken.map(|(target, _)| *target).collect()
     }
 
-    pub(super) fn silent_for(&self, target: NodeId) -> Option<Duration> {
+    /// `None` if the voter has responded to its last check.
+    pub fn silent_for(&self, target: NodeId) -> Option<Duration> {
         self.0.lock().get(&target).map(|link| link.since.elapsed())
     }
 

@@ -73,8 +73,10 @@ pub(super) fn check_header(
                 network.note_shutdown_request(ShutdownRequest::Replaced, by, &why);
             });
         }
+        // A member without an incarnation has never run, so its address may be a typing error.
         if let (RefusalKind::Cluster, Some(header)) = (refusal.kind, header)
             && header.to == identities.local.node_id
+            && !header.to_incarnation.is_empty()
         {
             network.note_foreign_call(&header.cluster);
         }
@@ -342,6 +344,7 @@ pub(super) fn for_non_members(answer: proto::ProbeResponse) -> proto::ProbeRespo
         pristine: answer.pristine,
         members: answer.members,
         cluster: answer.cluster,
+        replaced_clusters: answer.replaced_clusters,
         incarnation: answer.incarnation,
         client_endpoint: answer.client_endpoint,
         session: answer.session,

@@ -127,6 +127,8 @@ pub struct Upkeep {
     pub low_space_bytes: u64,
     /// The limits of the history. With 0 bytes, the node keeps none.
     pub history: Retention,
+    /// The node grants ports and GPUs even with evidence that its cluster is the wrong one.
+    pub ignores_other_clusters: bool,
 }
 
 impl Default for Upkeep {
@@ -136,6 +138,7 @@ impl Default for Upkeep {
             checkpoint_every: 10_000,
             low_space_bytes: 256 << 20,
             history: Retention::default(),
+            ignores_other_clusters: false,
         }
     }
 }

@@ -3,6 +3,7 @@
 //! | cause | error for the caller | may the server retry the call? |
 //! |---|---|---|
 //! | this node is not ready, was removed, or knows no leader until the deadline | [`CallError::NotReady`] | no: it has waited already |
+//! | the command grants, and this cluster may be the wrong one | [`CallError::NotReady`] | no: the client may have an endpoint of the right one |
 //! | a queue is full | [`CallError::Overloaded`] | no: the client retries with backoff |
 //! | a Unix account floods the history | [`CallError::Throttled`] | no: the client retries with backoff |
 //! | too few members have disk space, and the command makes the table grow | [`CallError::LowSpace`] | no: an operator must free space |

@@ -1,6 +1,6 @@
 //! Checks that a node runs on itself and on its peers: disk space and stalls, processor time, a
-//! failed leader, a table that differs from the one of the peers, broken links, and replaced
-//! clusters that return.
+//! failed leader, a table that differs from the one of the peers, broken links, replaced
+//! clusters that return, and a cluster that has replaced this one.
 
 pub(crate) mod consistency_check;
 pub(crate) mod digests;
@@ -11,3 +11,4 @@ pub(crate) mod link_check;
 pub(crate) mod predecessor_check;
 pub(crate) mod predecessors;
 pub(crate) mod processor_time;
+pub(crate) mod successor_check;

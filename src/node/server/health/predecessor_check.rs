@@ -39,8 +39,9 @@ async fn find_alive(replica: &Replica) -> Vec<(String, String)> {
             // A member at this address may have kept the key of the old node.
             let may_compare_key = !is_reused(&old.peer);
             probes.push(async move {
-                let is_alive = match replica.network.cluster_at(&old.peer, PROBE_TIMEOUT).await {
-                    Some(found) => found == *cluster_id,
+                let found = replica.network.probe_anonymously(&old.peer, PROBE_TIMEOUT).await;
+                let is_alive = match found {
+                    Some(found) => found.cluster == *cluster_id,
                     None => may_compare_key && shows_old_key(old).await,
                 };
                 is_alive.then(|| (cluster_id.clone(), old.peer.clone()))

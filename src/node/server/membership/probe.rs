@@ -95,11 +95,13 @@ impl Prober {
         let view = MembershipView::of(&self.replica);
         let metrics = &view.metrics;
         let space = self.space.own();
+        let predecessors = self.replica.predecessors().unwrap_or_default();
 
         peer::ProbeResponse {
             pristine: self.replica.was_pristine() && !self.replica.is_bootstrapped(),
             members: super::bootstrap::listed(&self.config.entry.initial_cluster()),
             cluster: self.replica.cluster_id().unwrap_or_default().to_string(),
+            replaced_clusters: predecessors.iter().map(|old| old.cluster_id.clone()).collect(),
             incarnation: self.replica.data.incarnation().to_string(),
             client_endpoint: self.config.advertise.clone(),
             state: match metrics.state {

@@ -326,6 +326,12 @@ impl Node {
         self.parts.writer.check_admitted(command, caller)
     }
 
+    /// Fails if this node must not hand a grant to its holder, because its cluster may be the wrong
+    /// one.
+    pub async fn admit_handover(&self, deadline: Deadline) -> Result<(), CallError> {
+        self.parts.writer.admit_handover(deadline).await
+    }
+
     /// Makes a linearizable read. Works only on the leader.
     pub fn read(&self, deadline: Deadline) -> impl Future<Output = Result<Arc<Table>, CallError>> {
         self.parts.reader.read(deadline)
@@ -543,6 +549,11 @@ impl Node {
     /// Returns the members as the membership lists them, without contacting them.
     pub fn membership(&self) -> v1::ListMembersResponse {
         self.parts.status.membership()
+    }
+
+    /// Returns once [`Node::membership`] may differ from its result at the time of this call.
+    pub fn membership_changed(&self) -> impl Future<Output = ()> {
+        self.parts.replica.membership_changed()
     }
 
     /// Makes the status show for a while that a client has listed this cluster as replaced.

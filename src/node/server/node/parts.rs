@@ -21,6 +21,7 @@ use crate::replica::Replica;
 use crate::requests::backups::{BackupFailure, BackupStreams};
 use crate::requests::disk_space::Space;
 use crate::requests::forward::ForwardedCalls;
+use crate::requests::grant_gate::GrantGate;
 use crate::requests::proposer::Proposer;
 use crate::requests::read_rounds::{self, Reads};
 use crate::requests::{CertificateCheck, Reader, Writer};
@@ -38,6 +39,7 @@ pub(super) struct Parts {
     pub reader: Arc<Reader>,
     pub writer: Arc<Writer>,
     pub space: Space,
+    pub gate: Arc<GrantGate>,
     pub certificates: Arc<CertificateCheck>,
     pub forwarded: Arc<ForwardedCalls>,
     pub backups: BackupStreams,
@@ -73,8 +75,15 @@ impl Parts {
         spawn_critical("the proposer", packing);
         let reader = start_reader(replica.clone(), follower_reads, timers.clone());
         let space = Space::new(&replica.data, config.upkeep.low_space_bytes);
-        let writer =
-            Writer::new(replica.clone(), reader.clone(), proposer, throttle.clone(), space.clone());
+        let gate = Arc::new(GrantGate::new(&config, replica.clone()));
+        let writer = Writer::new(
+            replica.clone(),
+            reader.clone(),
+            proposer,
+            throttle.clone(),
+            space.clone(),
+            gate.clone(),
+        );
         let writer = Arc::new(writer);
         let cache = observers.certificates.clone();
         let certificates =
@@ -128,6 +137,7 @@ impl Parts {
             history: history.clone(),
             writer: writer.clone(),
             throttle: throttle.clone(),
+            gate: gate.clone(),
             prober: prober.clone(),
             membership: membership.clone(),
             samples: samples.clone(),
@@ -157,6 +167,7 @@ impl Parts {
             reader,
             writer,
             space,
+            gate,
             certificates,
             forwarded,
             backups,

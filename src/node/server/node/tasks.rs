@@ -10,7 +10,9 @@ use super::critical_task::spawn_critical;
 use super::observers::TableObservers;
 use super::parts::Parts;
 use crate::health::consistency_check::ConsistencyCheck;
-use crate::health::{disk_check, disk_stall, leader_failure, link_check, predecessor_check};
+use crate::health::{
+    disk_check, disk_stall, leader_failure, link_check, predecessor_check, successor_check,
+};
 use crate::history::copy_missing;
 use crate::leader::sweeper::idle;
 use crate::leader::{dispatcher, ticker, timers};
@@ -52,6 +54,10 @@ pub(super) fn spawn_required(parts: &Parts, log: LogStore, follower_rounds: Roun
     spawn_critical(
         "the predecessor check",
         predecessor_check::run(replica.clone(), predecessors.clone()),
+    );
+    spawn_critical(
+        "the successor check",
+        successor_check::run(replica.clone(), parts.gate.clone()),
     );
 
     spawn_critical("the leader's clock", timers::run_clock(replica.clone(), timers.clone()));

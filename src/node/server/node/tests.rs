@@ -55,7 +55,12 @@ fn config(peer_address: &str, dir: &TempDir) -> NodeConfig {
         advertise_peer: peer_address.into(),
         advertise: String::new(),
         snapshot_every: 20_000,
-        upkeep: Upkeep { low_space_bytes: 0, history, ..Upkeep::default() },
+        upkeep: Upkeep {
+            low_space_bytes: 0,
+            history,
+            ignores_other_clusters: true,
+            ..Upkeep::default()
+        },
         lifecycle: Lifecycle::default(),
         backups: None,
         initial_sizing: None,

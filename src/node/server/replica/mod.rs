@@ -163,6 +163,22 @@ impl Replica {
         true
     }
 
+    /// Returns once the last membership in the log is another one than at the time of this call.
+    pub fn membership_changed(&self) -> impl Future<Output = ()> {
+        let seen = *self.metrics().membership_config.log_id();
+        async move {
+            // Unlike the full metrics, these do not change with each log entry.
+            let mut metrics = self.raft.server_metrics();
+            while *metrics.borrow_watched().membership_config.log_id() == seen {
+                if metrics.changed().await.is_err() {
+                    return pending().await;
+                }
+            }
+            // Raft updates the full metrics last.
+            self.wait_for_raft(|now| *now.membership_config.log_id() != seen).await;
+        }
+    }
+
     /// Returns whether Raft is still running.
     pub fn runs(&self) -> bool {
         self.metrics().running_state.is_ok()

@@ -2,7 +2,7 @@
 //!
 //! | request | entry point | mechanism |
 //! |---|---|---|
-//! | write | [`Writer`] | [`disk_space`] and [`throttle`] admit it, and the [`proposer`] batches it into the log |
+//! | write | [`Writer`] | [`disk_space`], [`throttle`] and [`grant_gate`] admit it, and the [`proposer`] batches it into the log |
 //! | read | [`Reader`] | [`read_rounds`] on the leader, [`follower_reads`] on the other nodes |
 //! | any, on a follower | [`forward`] | the leader runs it |
 //! | watch, long poll | [`watch`], [`departures`] | the state machine notifies them of each change |
@@ -18,6 +18,7 @@ pub(crate) mod disk_space;
 mod event_weight;
 pub(crate) mod follower_reads;
 pub(crate) mod forward;
+pub(crate) mod grant_gate;
 pub(crate) mod proposer;
 pub(crate) mod read_rounds;
 mod reader;

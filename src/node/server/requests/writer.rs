@@ -5,7 +5,9 @@
 //! - The cluster has not reached the feature level of the command.
 //! - The command makes the table grow, and the [disks are nearly full](super::disk_space).
 //! - The account of the caller is [throttled](super::throttle).
+//! - The command grants ports or GPUs, and this cluster [may be the wrong one](super::grant_gate).
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use portwarden_table::{Applied, Command, Leader};
 use tokio::time::{Instant, sleep};
 
 use super::disk_space::{self, Space};
+use super::grant_gate::{GrantGate, grants};
 use super::proposer::{Proposer, Written};
 use super::reader::Reader;
 use super::throttle::Throttle;
@@ -29,6 +32,7 @@ pub(crate) struct Writer {
     proposer: Proposer,
     throttle: Arc<Throttle>,
     space: Space,
+    gate: Arc<GrantGate>,
 }
 
 impl Writer {
@@ -38,8 +42,9 @@ impl Writer {
         proposer: Proposer,
         throttle: Arc<Throttle>,
         space: Space,
+        gate: Arc<GrantGate>,
     ) -> Writer {
-        Writer { replica, reader, proposer, throttle, space }
+        Writer { replica, reader, proposer, throttle, space, gate }
     }
 
     /// Proposes a command, and returns once this node has applied it. Works only on the leader.
@@ -70,7 +75,7 @@ impl Writer {
         caller: Option<&Arc<Principal>>,
         deadline: Deadline,
     ) -> Result<Written, CallError> {
-        self.wait_for_feature_level(deadline).await?;
+        self.wait_until_decidable(slice::from_ref(&command), deadline).await?;
         self.propose_unless_refused(command, caller, deadline).await
     }
 
@@ -96,7 +101,7 @@ impl Writer {
         caller: Option<&Arc<Principal>>,
         deadline: Deadline,
     ) -> Vec<Result<Written, CallError>> {
-        if let Err(error) = self.wait_for_feature_level(deadline).await {
+        if let Err(error) = self.wait_until_decidable(&commands, deadline).await {
             return commands.iter().map(|_| Err(error.clone())).collect();
         }
 
@@ -131,14 +136,35 @@ impl Writer {
         self.refusal(command, caller, self.refuses_growth().as_deref()).transpose().map(drop)
     }
 
-    /// Waits until a new or restarted leader has applied the entries that may raise its feature
-    /// level. Otherwise it would refuse commands of a level that the cluster has.
-    async fn wait_for_feature_level(&self, deadline: Deadline) -> Result<(), CallError> {
+    /// Fails if this node must not hand a grant of the queue to its holder.
+    pub async fn admit_handover(&self, deadline: Deadline) -> Result<(), CallError> {
+        if self.gate.is_starting() {
+            Box::pin(self.gate.wait_for_start(deadline)).await?;
+        }
+        self.gate.refusal().map_or(Ok(()), |why| Err(CallError::NotReady(why)))
+    }
+
+    /// Waits until this node has the facts with which it admits or refuses the commands.
+    async fn wait_until_decidable(
+        &self,
+        commands: &[Command],
+        deadline: Deadline,
+    ) -> Result<(), CallError> {
+        // A new or restarted leader must apply the entries that may raise its feature level.
+        // Otherwise it would refuse commands of a level that the cluster has.
         let level = || self.replica.with_state(|state| state.feature_level);
         if !self.replica.has_applied_earlier_terms() && level() < portwarden_table::FEATURE_LEVEL {
             Box::pin(self.reader.read(deadline)).await?;
         }
+
+        if self.gate.is_starting() && commands.iter().any(|command| self.grants(command)) {
+            Box::pin(self.gate.wait_for_start(deadline)).await?;
+        }
         Ok(())
+    }
+
+    fn grants(&self, command: &Command) -> bool {
+        self.replica.with_state(|state| grants(command, state))
     }
 
     /// Returns the answer to a command that must not be proposed. `low_space` is the result of
@@ -151,6 +177,14 @@ impl Writer {
     ) -> Option<Result<Written, CallError>> {
         if let Some(throttled) = caller.and_then(|caller| self.throttle.refusal(caller, command)) {
             return Some(Err(throttled));
+        }
+
+        if let Some(why) = self.gate.refusal()
+            && self.grants(command)
+        {
+            metrics::counter!("portwarden_proposals_refused_total", "reason" => "wrong_cluster")
+                .increment(1);
+            return Some(Err(CallError::NotReady(why)));
         }
 
         if let Some(why) = low_space

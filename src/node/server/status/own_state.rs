@@ -20,6 +20,7 @@ use crate::membership::probe::Prober;
 use crate::replica::Replica;
 use crate::requests::Writer;
 use crate::requests::backups::BackupFailure;
+use crate::requests::grant_gate::GrantGate;
 use crate::requests::throttle::Throttle;
 
 /// The sources of the response.
@@ -28,6 +29,7 @@ pub(crate) struct OwnState {
     pub history: Arc<History>,
     pub writer: Arc<Writer>,
     pub throttle: Arc<Throttle>,
+    pub gate: Arc<GrantGate>,
     pub prober: Arc<Prober>,
     pub membership: Arc<Membership>,
     pub samples: Samples,
@@ -98,22 +100,9 @@ impl OwnState {
         problems
     }
 
-    /// Describes a single voter that another cluster calls as its member. The founder of a grown
-    /// cluster becomes one if it loses its disk, and starts with its usual command.
-    fn second_cluster_problem(&self) -> Option<Problem> {
-        let other = self.replica.network.foreign_caller()?;
-        let is_replaced = self.replica.predecessors()?.iter().any(|old| old.cluster_id == other);
-        if is_replaced || !self.membership.view().is_only_voter() {
-            return None;
-        }
-
-        let own = self.replica.cluster_id()?.into();
-        Some(Problem::CalledByOtherCluster { member: self.replica.id(), own, other })
-    }
-
     /// Describes the problems that no other member can detect.
     fn local_problems(&self) -> Vec<Problem> {
-        let mut problems = Vec::from_iter(self.second_cluster_problem());
+        let mut problems = Vec::from_iter(self.gate.problems());
         problems.extend(self.processor.own_problem());
         problems.extend(disk_stall::problem(&self.replica));
         problems.extend(self.membership.rollback_check().suspicion());

@@ -217,7 +217,11 @@ fn start_series_at_zero() {
             counter!(name, label => *value).absolute(0);
         }
     };
-    start_at_zero("portwarden_proposals_refused_total", "reason", &["overloaded", "low_space"]);
+    start_at_zero(
+        "portwarden_proposals_refused_total",
+        "reason",
+        &["overloaded", "low_space", "wrong_cluster"],
+    );
     start_at_zero("portwarden_checkpoints_total", "result", &["agrees", "unknown"]);
     start_at_zero("portwarden_conflicts_total", "outcome", &["swapped", "reclaimed"]);
     let results = ["counted", "ignored", "unknown_worker", "other_identity"];
