@@ -33,6 +33,7 @@ use portwarden_probes::probe::describe_owner;
 use portwarden_probes::{Host as _, Linux, boot_id};
 use portwarden_proto::v1;
 use portwarden_raft::Backup;
+use portwarden_server::Node;
 use portwarden_storage::{DataDir, secure_dir};
 use portwarden_util::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -266,6 +267,7 @@ async fn serve_users(
     }
 
     let socket = LocalSocket::bind(socket, &machine.worker())?;
+    let node = own.as_ref().map(|own| own.node.clone());
     let mut tasks = socket.serve(own, client.clone(), machine.client_tls()?);
     // `systemctl start` must not wait for a quorum, because the other machines may be started after
     // it.
@@ -295,7 +297,7 @@ async fn serve_users(
             config: &config,
             config_path,
         }))?;
-        follow_members(client, machine, config, config_path).await
+        follow_members(client, node, machine, config, config_path).await
     };
 
     tokio::select! {
@@ -427,31 +429,52 @@ fn why_not_ready(name: &str, worker: Option<&v1::Worker>) -> String {
 
 /// Keeps the members in `client.toml` up to date, so that the commands on this machine find the
 /// others if its own node fails. Leaves the file alone once somebody else has changed it.
+///
+/// A machine with a node writes each change at once. If it loses its data directory, only this file
+/// keeps it from bootstrapping a second cluster ([`Machine::check_earlier_cluster`]).
 async fn follow_members(
     client: &Client,
+    node: Option<Node>,
     machine: &Machine,
     mut written: ClientConfig,
     path: &Path,
 ) -> anyhow::Result<!> {
     loop {
-        sleep(MEMBERS_CHECK_EVERY).await;
-        let Ok(members) = client.member_endpoints().await else { continue };
-        let config = machine.client_config(written.clone(), &members);
-        if config == written {
-            continue;
+        if let Some(node) = &node {
+            let changed = node.membership_changed();
+            written = update_members(machine, written, &node.membership().members, path).await?;
+            changed.await;
+        } else {
+            sleep(MEMBERS_CHECK_EVERY).await;
+            let Ok(members) = client.member_endpoints().await else { continue };
+            written = update_members(machine, written, &members, path).await?;
         }
-
-        // A file that hangs must not block the agent and the socket, which run on this thread.
-        let path = path.to_path_buf();
-        let update = move || {
-            if !ClientConfig::load(Some(&path)).is_ok_and(|found| found == written) {
-                return written;
-            }
-            store(&config, &path);
-            config
-        };
-        written = spawn_blocking(update).await?;
     }
+}
+
+/// Writes the members to `client.toml` if it still has the content `written`. Returns the content
+/// that this process has written last.
+async fn update_members(
+    machine: &Machine,
+    written: ClientConfig,
+    members: &[v1::Member],
+    path: &Path,
+) -> anyhow::Result<ClientConfig> {
+    let config = machine.client_config(written.clone(), members);
+    if config == written {
+        return Ok(written);
+    }
+
+    // A file that hangs must not block the agent and the socket, which run on this thread.
+    let path = path.to_path_buf();
+    let update = move || {
+        if !ClientConfig::load(Some(&path)).is_ok_and(|found| found == written) {
+            return written;
+        }
+        store(&config, &path);
+        config
+    };
+    Ok(spawn_blocking(update).await?)
 }
 
 /// Writes `client.toml`.

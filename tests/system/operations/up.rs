@@ -199,14 +199,13 @@ fn machine_that_has_lost_its_data_bootstraps_no_second_cluster() {
     let members = hosts[0].cli(&["member", "list", "-o", "json"]).ok();
     assert_eq!(members.as_array().map(Vec::len), Some(1), "the machine has not joined: {members}");
     let mut left = hosts[1].up_with(&join(&hosts[1], 2, "10.65.0.1", &token));
+    // The first machine can lose its data at any time after the join.
+    let config = fs::read_to_string(hosts[0].files.dir().join("client.toml")).expect("the file");
+    assert!(config.contains("10.65.0.2:7601"), "{config}");
     hosts[1].cli(&["allocate", "a", "--worker", "w2", "--ports", "1"]).ok();
     hosts[0].cli(&["member", "promote", "2"]).ok();
     let key = hosts[1].files.dir().join("data/ca/ca.key");
     wait_for("the key of the CA on the second voter", || key.exists().then_some(()));
-    wait_for("the second machine in client.toml", || {
-        let config = fs::read_to_string(hosts[0].files.dir().join("client.toml")).ok()?;
-        config.contains("10.65.0.2:7601").then_some(())
-    });
     let changed = ["up", "--address", "10.65.0.3"];
     hosts[0].cli(&changed).refused(4, "first run `portwarden down`");
 
