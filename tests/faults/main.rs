@@ -15,6 +15,9 @@
 //!    [`portwarden_harness::linearizability`]). Their verdicts and the charts of the run go into
 //!    one HTML file ([`report`]).
 //!
+//! Those checkers judge the table. Another kind of run judges the processes on a worker
+//! ([`machines`]).
+//!
 //! `scripts/faults` starts a run with arguments, and `cargo test` has two short ones:
 //! [`runs_have_no_violations`] and [`leader_crash`]. docs/internals/testing.md explains the faults
 //! and the results so far.
@@ -23,6 +26,7 @@ mod changes;
 mod checker;
 mod leader_crash;
 mod leaders;
+mod machines;
 mod mistakes;
 mod nemesis;
 mod real;
@@ -71,6 +75,9 @@ struct Args {
     /// Use workers with real agents, and instances that listen on their ports
     #[arg(long)]
     real: bool,
+    /// Judge the processes on a worker instead of the table; this run has faults of its own
+    #[arg(long, conflicts_with_all = ["real", "plain", "nodes", "clients", "upgrade_from"])]
+    machines: bool,
     /// Run nodes and clients without TLS
     #[arg(long)]
     plain: bool,
@@ -89,8 +96,25 @@ struct Args {
 }
 
 impl Args {
+    fn seed(&self) -> u64 {
+        self.seed.unwrap_or_else(|| rand::random_range(0..1 << 32))
+    }
+
+    fn binary(&self) -> PathBuf {
+        self.binary.clone().unwrap_or_else(|| env!("CARGO_BIN_EXE_portwarden").into())
+    }
+
+    fn dir(&self, seed: u64) -> PathBuf {
+        self.keep.join(format!("seed-{seed}-{}", std::process::id()))
+    }
+
+    fn machines_plan(&self) -> machines::Plan {
+        let (seconds, seed, nemesis) = (self.seconds, self.seed(), self.nemesis.clone());
+        machines::Plan { seconds, seed, nemesis, binary: self.binary(), dir: self.dir(seed) }
+    }
+
     fn plan(&self) -> Result<Plan, String> {
-        let seed = self.seed.unwrap_or_else(|| rand::random_range(0..1 << 32));
+        let seed = self.seed();
         let scenario = Scenario::ALL.into_iter().find(|scenario| self.nemesis == [scenario.name()]);
         if let Some(name) = scenario.map(Scenario::name)
             && (self.real || self.nodes < 3)
@@ -107,8 +131,6 @@ impl Args {
         if self.real && !rig::has_root() {
             return Err("--real needs root".into());
         }
-        let binary = self.binary.clone();
-        let binary = binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_portwarden").into());
         let plan = Plan {
             seconds: self.seconds,
             seed,
@@ -118,9 +140,9 @@ impl Args {
             plain: self.plain,
             kinds: if scenario.is_some() { Vec::new() } else { self.kinds()? },
             scenario,
-            binary,
+            binary: self.binary(),
             upgrade_from: self.upgrade_from.clone(),
-            dir: self.keep.join(format!("seed-{seed}-{}", std::process::id())),
+            dir: self.dir(seed),
         };
         if scenario.is_none() && plan.faults(0).is_empty() {
             let (seconds, long) = (self.seconds, nemesis::LONG);
@@ -169,24 +191,36 @@ fn check_file(file: &Path) -> Result<Verdict, String> {
     Ok(verdicts.overall())
 }
 
-/// Executes and checks a run. Keeps the data directories and certificates only if the run does not
-/// pass.
 fn execute(plan: Plan) -> Result<Verdict, String> {
     let (again, dir) = (command_line(&plan), plan.dir.clone());
     println!("{again}");
     let history = run::run(plan)?;
     println!("history: {}", history.display());
     let verdict = check_file(&history)?;
+    conclude(verdict, &dir, &format!("--check {}", history.display()), &again);
+    Ok(verdict)
+}
+
+fn execute_on_machines(plan: &machines::Plan) -> Result<Verdict, String> {
+    let (again, history) = machines::run(plan)?;
+    println!("history: {}", history.display());
+    let verdict = machines::check_file(&history)?;
+    conclude(verdict, &plan.dir, &format!("--machines --check {}", history.display()), &again);
+    Ok(verdict)
+}
+
+/// Removes the data directories and certificates of a run that has passed. For any other run, it
+/// prints the commands that repeat the check and the run.
+fn conclude(verdict: Verdict, dir: &Path, check_flags: &str, again: &str) {
     if verdict == Verdict::Valid {
-        let entries = std::fs::read_dir(&dir).into_iter().flatten().flatten();
+        let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
         for subdirectory in entries.map(|entry| entry.path()).filter(|path| path.is_dir()) {
             let _ = std::fs::remove_dir_all(subdirectory); // a leftover only takes space
         }
     } else {
-        println!("check again: scripts/faults --check {}", history.display());
+        println!("check again: scripts/faults {check_flags}");
         println!("run again: {again}");
     }
-    Ok(verdict)
 }
 
 /// Executes a short run with a fixed seed, and with faults that need no root. Two kinds of
@@ -194,11 +228,13 @@ fn execute(plan: Plan) -> Result<Verdict, String> {
 ///
 /// - `scripts/faults` passes the arguments of one run in the environment variable
 ///   `PORTWARDEN_FAULTS`.
-/// - A run with `--real` starts it as the program of an instance.
+/// - A run with `--real` or `--machines` starts it as the program of an instance.
 #[test]
 fn runs_have_no_violations() {
     if std::env::var_os(real::SOCKET).is_some() {
         real::listen();
+    } else if let Ok(behaviour) = std::env::var(machines::program::BEHAVIOUR) {
+        machines::program::main(&behaviour);
     } else if let Ok(arguments) = std::env::var("PORTWARDEN_FAULTS") {
         run_for_script(&arguments);
     } else {
@@ -214,7 +250,9 @@ fn run_for_script(arguments: &str) {
     let args =
         Args::parse_from(std::iter::once("scripts/faults").chain(arguments.split_whitespace()));
     let done = match &args.check {
+        Some(file) if args.machines => machines::check_file(file),
         Some(file) => check_file(file),
+        None if args.machines => execute_on_machines(&args.machines_plan()),
         None => args.plan().and_then(execute),
     };
     match done {

@@ -4,6 +4,7 @@
 //! This module extracts the data, [`charts`] draws it, and `page.html` is the template of the page.
 
 mod charts;
+pub mod machines;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -35,6 +36,7 @@ const LEADER: RGBColor = RGBColor(95, 180, 135);
 const HOLDERS: [RGBColor; 3] =
     [RGBColor(135, 185, 240), RGBColor(125, 205, 180), RGBColor(190, 170, 235)];
 const SECOND_HOLDER: RGBColor = RGBColor(255, 135, 135);
+const STYLE: &str = include_str!("style.css");
 const RATE_INTERVAL_S: f64 = 0.5;
 
 pub fn render(verdicts: &Verdicts) -> anyhow::Result<String> {
@@ -65,6 +67,7 @@ pub fn render(verdicts: &Verdicts) -> anyhow::Result<String> {
     let anomalies: Vec<_> = anomalies.map(|(of, anomaly)| explain(of, anomaly)).try_collect()?;
     let outcomes = OUTCOMES.iter().zip([rules.ok, rules.refused, rules.failed, rules.unknown]);
     let page = json!({
+        "style": STYLE,
         "header": history.header,
         "verdict": verdicts.overall().name(),
         "linearizability": verdicts.linearizability().name(),
