@@ -23,7 +23,7 @@ jobs:
         steps:
           - format dependencies lints client docs rules
           - lint_shell lint_javascript lint_python lint_go lint_workflows alerts
-          - tests slow
+          - tests slow machines
           - python console site demo
           - libraries api protos interop
           - gpustack
