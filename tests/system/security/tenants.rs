@@ -81,6 +81,41 @@ fn discovery_leads_to_no_other_tenant() {
 }
 
 #[test]
+fn scheduler_stops_no_job_of_a_user() {
+    let machine = Machine::new();
+    let _up = machine.up("root", "--worker w1");
+    let fleet = token(&machine, "fleet", "--role scheduler");
+    let run = |name: &str| {
+        let flags = "--port 20000 --label app=llm --listens none";
+        machine.spawn("alice", &format!("run {name} {flags} -- sleep 300"))
+    };
+    let mut job = run("job");
+    machine.cli("alice", "resolve job --wait --timeout 60s").ok();
+    let mut waits = run("waits");
+    waits.wait_for_stderr("in the queue");
+    machine.cli("root", &format!("allocate own {CLAIM} {fleet}")).ok();
+
+    let stop = format!("stop --selector app=llm --yes --wait 0s -o json {fleet}");
+    assert_eq!(machine.cli("root", &stop).ok()["stopping"], json!(["own"]));
+    let fencing_token = &machine.get("alice", "job").expect("the job")["token"];
+    for line in [
+        "stop alice/job",
+        "stop alice/waits",
+        "update alice/job --time 1s",
+        &format!("release alice/job --token {fencing_token}"),
+    ] {
+        machine.cli("root", &format!("{line} {fleet}")).refused(1, "which belongs to unix:alice");
+    }
+    job.assert_running();
+    waits.assert_running();
+
+    let for_alice = token(&machine, "for-alice", "--role scheduler --names alice/");
+    machine.cli("root", &format!("stop alice/waits {for_alice}")).ok();
+    let operator = token(&machine, "operator", "--role operator");
+    machine.cli("root", &format!("stop alice/job {operator}")).ok();
+}
+
+#[test]
 fn service_does_not_double_with_a_renamed_token() {
     let machine = Machine::new();
     let _up = machine.up("root", "--worker w1");

@@ -21,6 +21,7 @@ use super::convert::{self, Lookup};
 use super::method::{Encoded, Method, Read as _, Reply, Write, denial_of, respond, validated};
 use super::release::{ParsedRelease, Release};
 use super::state::Services;
+use super::user_jobs;
 use crate::api::Context;
 use crate::errors::{self, Failure};
 use crate::handler::Route;
@@ -107,7 +108,8 @@ impl Method for Batch {
 
         let writes = commands.iter().filter_map(|command| command.write(within)).collect();
         let has_reads = commands.iter().any(ParsedCommand::is_read);
-        let (applied, read) = future::join(node.propose_all(writes, caller, deadline), async {
+        let proposed = user_jobs::propose_all(node, writes, caller, deadline);
+        let (applied, read) = future::join(proposed, async {
             match Self::route(batch) {
                 Route::UpToDate => Some(node.read_on_any_node(deadline).await),
                 // On a former leader, the reads must fail like the writes, so that the whole batch

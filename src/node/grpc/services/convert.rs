@@ -25,7 +25,7 @@ use portwarden_table::{
 };
 use tonic::Status;
 
-use super::holder;
+use super::{holder, user_jobs};
 use crate::address::check_host;
 use crate::errors;
 
@@ -638,6 +638,7 @@ pub fn sees_token(caller: &Caller, allocation: &Allocation) -> bool {
             && scope.has_name(allocation.name().as_str())
             && scope.has_worker(allocation.worker.as_str())
             && (!caller.is_limited_to_own() || allocation.is_owned_by(caller))
+            && !user_jobs::is_protected(&allocation.claim, allocation.grant.by.as_deref(), caller)
     })
 }
 

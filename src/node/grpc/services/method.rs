@@ -25,6 +25,7 @@ use super::convert::{Lookup, NodeLookup, refusal_for};
 use super::freshness::Freshness;
 use super::pagination::{Page, PageToken, Paged, fill};
 use super::state::Services;
+use super::user_jobs;
 use crate::api::Context;
 use crate::errors::{self, Failure};
 use crate::handler::{Handler, Parse, ParsedCall, Route, decode, encode};
@@ -196,6 +197,10 @@ pub(super) async fn commit(
     command: Command,
     Context { caller, deadline, .. }: &Context,
 ) -> Result<Written, Failure> {
+    if let Some(refused) = user_jobs::check(node, &command, caller.principal(), *deadline).await {
+        return Ok(refused?);
+    }
+
     let written = node.propose_as(command, caller.principal(), *deadline).await?;
     let applied = &written.applied;
     tracing::debug!(revision = applied.revision.0, refused = applied.outcome.is_err(), "applied");

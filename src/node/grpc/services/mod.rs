@@ -42,6 +42,7 @@ mod service_turns;
 mod state;
 mod tokens;
 mod usage;
+mod user_jobs;
 pub mod watch;
 pub mod workers;
 

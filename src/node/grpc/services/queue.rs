@@ -33,6 +33,7 @@ use super::method::{Encoded, Listing, Method, PageRequest, Reply, Write};
 use super::pagination::Paged;
 use super::queue_order::Order;
 use super::state::Services;
+use super::user_jobs;
 use crate::api::Context;
 use crate::call::Call;
 use crate::errors::{self, Failure};
@@ -306,7 +307,10 @@ impl Listing for List {
             v1::WaitingRequest {
                 position: order.position(request) as u64,
                 mine: request.requested_by.as_ref() == caller.map(|caller| &caller.name),
-                foreign: caller.is_some_and(|caller| !view.is_accessible(caller, request.name())),
+                foreign: caller.is_some_and(|caller| {
+                    !view.is_accessible(caller, request.name())
+                        || user_jobs::protected_user(view, request.name(), caller).is_some()
+                }),
                 ..shown
             }
         };

@@ -503,6 +503,15 @@ impl State {
         entries.filter_map(|(.., name)| self.allocation(name).cloned()).collect()
     }
 
+    /// The names of the allocations and of the waiting request that a grant of the slot would end.
+    pub fn displaced_from(&self, slot: &InstanceName) -> Vec<InstanceName> {
+        if self.is_filled(slot) {
+            return Vec::new();
+        }
+        let occupants = self.occupants(slot).into_iter().map(|held| held.name().clone());
+        occupants.chain(self.queue.for_slot(slot).map(|request| request.name().clone())).collect()
+    }
+
     /// Whether the slot has an occupant that is in contact, and so admits no other.
     pub(crate) fn is_filled(&self, slot: &InstanceName) -> bool {
         self.occupants(slot).iter().any(|occupant| occupant.fills_slot())
