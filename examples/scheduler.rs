@@ -202,8 +202,19 @@ async fn launch(held: &Allocation) -> io::Result<StartAttempt<Option<v1::Livenes
     let gpu = if gpu.uuid.is_empty() { gpu.index.to_string() } else { gpu.uuid.clone() };
     let devices = format!("CUDA_VISIBLE_DEVICES={gpu}");
     let name = format!("PORTWARDEN_NAME={}", held.name);
-    let port_text = port.to_string();
-    let words: [&str; 7] = [&devices, &name, "python3", "-", &held.address, &port_text, "--detach"];
+    let token = format!("PORTWARDEN_TOKEN={}", held.token);
+    let (port_text, port_variable) = (port.to_string(), format!("PORT={port}"));
+    let words: [&str; 9] = [
+        &devices,
+        &name,
+        &token,
+        &port_variable,
+        "python3",
+        "-",
+        &held.address,
+        &port_text,
+        "--detach",
+    ];
 
     let output = run_on_worker(held, &words, include_str!("server.py")).await?;
     Ok(match output.status.code() {

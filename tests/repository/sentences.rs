@@ -24,6 +24,7 @@ const SEARCHES: &[&str] = &[
 
 /// The files that may search such a text, each with the reason.
 const MAY_SEARCH: &[(&str, &str)] = &[
+    ("node/server/leader/sweeper/lost_grants.rs", "a quarantine stores its cause only as text"),
     ("node/storage/log.rs", "the text is from sled"),
     ("node/storage/recovery.rs", "the text is from sled"),
     ("worker/jobs/runner/order.rs", "the text is the output of ssh, and only changes a message"),

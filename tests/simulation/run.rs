@@ -363,6 +363,7 @@ impl Sim {
             self.call_until_answered(Request::Release(v1::ReleaseRequest {
                 name: held.name,
                 authority,
+                now: true,
                 ..Default::default()
             }))?;
         }

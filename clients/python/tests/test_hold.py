@@ -149,6 +149,7 @@ def test_environment_is_that_of_portwarden_run(node: Fake, pw: Client) -> None:
             "PORTWARDEN_TOKEN": str(held.allocation.token),
             "PORTWARDEN_WORKER": "gpu1",
             "PORTWARDEN_ADDRESS": "10.0.0.7",
+            "SPT_NOENV": "1",
         }
         assert held.env()["PATH"] == os.environ["PATH"]
     without = pw.allocate(Claim("job", ports=[Ports()])).env({})

@@ -37,26 +37,46 @@ pub fn answer(
             liveness.and_then(|liveness| living(liveness.handle.as_ref()?, &wanted, &seen));
         let user_of = |pid| host.user_of(pid);
         let found = handle.and_then(|handle| {
-            let own = lost.iter().filter(|lost| seen.processes.belongs(lost.pid, &handle));
-            Some(own.fold(find(&inquiry, &handle, gpus, &seen, user_of)?, |finding, lost| {
-                with_lost_grant(finding, &inquiry, lost)
-            }))
+            let finding = find(&inquiry, &handle, gpus, &seen, user_of)?;
+            match lost_grant_of(&inquiry, &handle, lost, &seen) {
+                Some(lost) => Some(with_lost_grant(finding, &inquiry, lost, user_of(lost.pid)?)),
+                None => Some(finding),
+            }
         });
         v1::Finding { inquiry: Some(inquiry), ..found.unwrap_or_default() }
     };
     Ok(inquiries.into_iter().map(answer).collect())
 }
 
-/// Counts the resources of an instance's lost grant as used, because it may open them at any time.
+/// Finds the lost grant of an instance. The process that shows it can be outside the handle, like
+/// the client of a container engine. The inquiry must then name all resources of the grant.
+fn lost_grant_of<'a>(
+    inquiry: &v1::Inquiry,
+    handle: &Handle,
+    lost: &'a [v1::ShownGrant],
+    seen: &Seen,
+) -> Option<&'a v1::ShownGrant> {
+    let is_named = |lost: &&v1::ShownGrant| {
+        lost.ports.iter().all(|port| inquiry.ports.contains(port))
+            && lost.gpus.iter().all(|index| inquiry.gpus.contains_key(index))
+    };
+    let own = lost.iter().find(|lost| seen.processes.belongs(lost.pid, handle));
+    own.or_else(|| lost.iter().find(is_named))
+}
+
+/// Counts the resources of a lost grant as used, because the instance may open them at any time.
+/// `user` owns the process that shows the grant, so no other Unix user can adopt it.
 fn with_lost_grant(
     mut finding: v1::Finding,
     inquiry: &v1::Inquiry,
     lost: &v1::ShownGrant,
+    user: String,
 ) -> v1::Finding {
     let ports = lost.ports.iter().filter(|port| inquiry.ports.contains(port));
     let gpus = lost.gpus.iter().filter(|index| inquiry.gpus.contains_key(index));
     finding.ports = finding.ports.iter().chain(ports).copied().sorted().dedup().collect();
     finding.gpus = finding.gpus.iter().chain(gpus).copied().sorted().dedup().collect();
+    finding.users = finding.users.into_iter().chain([user]).sorted().dedup().collect();
     finding
 }
 
@@ -215,5 +235,20 @@ mod tests {
         let living = |handle| living(&handle, &SampleRequest::default(), &seen());
         assert_eq!(living(process(50, 49)), None);
         assert_eq!(living(process(51, 70)), Some(process(70, 70)));
+    }
+
+    #[test]
+    fn lost_grant_outside_of_the_handle_counts_if_the_inquiry_names_all_of_it() {
+        let lost =
+            [v1::ShownGrant { pid: 9, ports: vec![80], gpus: vec![1], ..Default::default() }];
+        let (container, seen) = (Handle::Container("c".into()), Seen::default());
+        let mut inquiry = v1::Inquiry { gpus: [(1, true)].into(), ..Default::default() };
+        assert_eq!(lost_grant_of(&inquiry, &container, &lost, &seen), None);
+
+        inquiry.ports = vec![80, 81];
+        let own = lost_grant_of(&inquiry, &container, &lost, &seen).unwrap();
+        let finding = with_lost_grant(v1::Finding::default(), &inquiry, own, "unix:ann".into());
+        assert_eq!((finding.ports, finding.gpus), (vec![80], vec![1]));
+        assert_eq!(finding.users, ["unix:ann"]);
     }
 }

@@ -32,7 +32,7 @@ pub struct Found {
 
 #[derive(Default)]
 pub struct GrantSearch {
-    /// The revision of the last search that has read all processes. 0 before the first one.
+    /// The revision of the last search. 0 before the first one.
     searched_at: u64,
     lost: BTreeMap<AllocationId, v1::ShownGrant>,
 }
@@ -55,11 +55,12 @@ impl GrantSearch {
         seen: &mut Seen,
     ) -> io::Result<Found> {
         let accepts = self.accepts(view);
+        self.searched_at = view.revision;
+
         let in_use = seen.sockets.iter().map(|(socket, _)| socket.port).collect();
         let unhandled = view.in_fair_order().filter(|held| needs_search(held, &in_use));
         let unhandled = Vec::from_iter(unhandled);
         if accepts == Accepts::Nothing && self.lost.is_empty() && unhandled.is_empty() {
-            self.searched_at = view.revision;
             return Ok(Found::default());
         }
 
@@ -68,9 +69,6 @@ impl GrantSearch {
         all.grants.retain(|grant| grant.worker.is_none() || grant.worker.as_ref() == worker);
         let is_complete = all.unread_users.is_empty();
         seen.unread_users.append(&mut all.unread_users);
-        if is_complete {
-            self.searched_at = view.revision;
-        }
 
         self.update_lost(view, &all.grants, accepts, is_complete);
         Ok(Found {

@@ -83,7 +83,10 @@ fn agent_stays_small_and_keeps_reporting_under_load() {
         }
         for number in 8_000..8_200 {
             let held = client.allocate(share(number)).await.expect("a share").allocations.remove(0);
-            client.release(&held.name, held.token).await.expect("a release");
+            let authority = Some(v1::release_request::Authority::Token(held.token));
+            let release =
+                v1::ReleaseRequest { name: held.name, authority, now: true, ..Default::default() };
+            client.release_with(release).await.expect("a release");
         }
     });
     // The reclaim shows that the agent has applied all these changes.

@@ -476,6 +476,9 @@ class Allocation:
         - `ROCR_VISIBLE_DEVICES`: the AMD GPUs; empty without such GPUs
         - `PORTWARDEN_NAME`, `PORTWARDEN_TOKEN`, `PORTWARDEN_WORKER`, `PORTWARDEN_ADDRESS`
 
+        The agent recognises the instance by them. `SPT_NOENV` keeps the package setproctitle, which
+        vLLM and Ray use, from overwriting them in `/proc`.
+
         They are added to `base`, which is the environment of this process by default.
         """
         env = dict(os.environ if base is None else base)
@@ -491,6 +494,7 @@ class Allocation:
         env["PORTWARDEN_TOKEN"] = str(self.token)
         env["PORTWARDEN_WORKER"] = self.worker
         env["PORTWARDEN_ADDRESS"] = self.address
+        env.setdefault("SPT_NOENV", "1")
         return env
 
 

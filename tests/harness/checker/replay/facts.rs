@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use portwarden_grpc::replay::{Request, Response};
 use portwarden_proto::v1;
-use portwarden_table::{Applied, Command, Millis, State, apply};
+use portwarden_table::{Applied, Command, InstanceReport, Millis, State, apply};
 use tonic::Status;
 
 use super::super::inspect;
@@ -14,6 +14,39 @@ use crate::history::{End, History, Nanos, Op, Record};
 /// The start of the advice that this version appends to a refusal, and the baseline of an upgrade
 /// lacks. Any other addition is a difference: it can say that an allocation has ended.
 const NEW_ADVICE: &str = "; if that server will not return";
+
+/// Whether the request is a holder's release that states nothing about its instance. The leader
+/// proposes it with `may_run` first, and again as it was sent once the GPUs are vacant.
+pub fn is_unstated_release(op: &Op) -> bool {
+    let Request::Release(request) = &op.request else { return false };
+    let is_by_holder = matches!(request.authority, Some(v1::release_request::Authority::Token(_)));
+    is_by_holder && !request.may_run && !request.now && request.exit_code.is_none()
+}
+
+/// Whether a release may have caused another revision than that of its response.
+fn may_have_two_steps(op: &Op) -> bool {
+    let End::Ok(Response::Release(response)) = &op.end else { return false };
+    let has_waited = |held: &v1::Allocation| held.stop.is_some() && held.liveness.is_none();
+    is_unstated_release(op) && response.allocation.as_ref().is_some_and(has_waited)
+}
+
+/// The second command of a release, if the state shows its first one, and the client has not
+/// received the response of the first one in this state.
+fn second_step(op: &Op, first: &Command, state: &State) -> Option<Command> {
+    let has_returned = matches!(&op.end, End::Ok(Response::Release(response))
+        if response.lingering && response.revision == state.revision.0);
+    if !is_unstated_release(op) || has_returned {
+        return None;
+    }
+
+    let mut second = first.clone();
+    let (Command::Release { name, facts } | Command::ReleaseForGood { name, facts }) = &mut second
+    else {
+        return None;
+    };
+    facts.instance = InstanceReport::Unstated;
+    state.allocation(name)?.is_released().then_some(second)
+}
 
 /// A history, indexed by revision. `usize` values are indexes into `history.ops`.
 pub struct Facts<'a> {
@@ -110,7 +143,8 @@ impl<'a> Facts<'a> {
             },
             (End::Fail | End::Unknown, _) => {}
         }
-        let in_doubt = op.end == End::Unknown || (op.repeats && op.end != End::Fail);
+        let in_doubt =
+            op.end == End::Unknown || (op.repeats && op.end != End::Fail) || may_have_two_steps(op);
         if let Request::Release(request) = &op.request
             && op.end != End::Fail
         {
@@ -248,6 +282,8 @@ impl<'a> Facts<'a> {
             None => (op.request.read(state), state.clone(), EventList::default()),
             Some(Err(status)) => (Err(status.clone()), state.clone(), EventList::default()),
             Some(Ok(command)) => {
+                let second = second_step(op, command, state);
+                let command = second.as_ref().unwrap_or(command);
                 let (applied, after, events) = apply_to_copy(state, &op.caller, command);
                 (op.request.answer(applied, &after), after, events)
             }

@@ -37,7 +37,7 @@ use portwarden_grpc::replay::{Request, Response};
 use portwarden_proto::v1;
 use portwarden_table::{Command, State, check_invariants};
 
-use self::facts::{Facts, apply_to_copy, subject_of_read, subjects_of_events};
+use self::facts::{Facts, apply_to_copy, is_unstated_release, subject_of_read, subjects_of_events};
 use self::system::{initial_sizing, possible_system_commands, system_commands_for};
 use super::inspect;
 use crate::history::{History, Nanos, Op};
@@ -253,11 +253,14 @@ impl OrderSearch<'_> {
                 let op = facts.op(*at);
                 let (answer, after, events) = facts.outcome(*at, &branch.state);
                 let answered = self.answered(revision, *at) && facts.matches_recorded(*at, &answer);
+                // After the first step of a release, its second one can still follow.
+                let lingers =
+                    matches!(&answer, Ok(Response::Release(release)) if release.lingering);
                 if answered {
                     check_real_time(op, branch.latest)?;
                 } else if self.answered(revision, *at) && !op.repeats {
                     return Err(format!("{}: the model answers {answer:?}", shown(op)));
-                } else if !op.repeats {
+                } else if !op.repeats && !(is_unstated_release(op) && lingers) {
                     next.used.insert(*at);
                 }
                 next.latest = next.latest.max(op.invoked);

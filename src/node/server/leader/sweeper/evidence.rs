@@ -324,7 +324,7 @@ struct Streak {
     was_open: bool,
     samples: u32,
     since: Instant,
-    /// The number of further samples without a process that has its variables. A single scan of
+    /// The number of samples that must still show no process with its variables. A single scan of
     /// the processes can miss one that forks and exits.
     doubts: u32,
     /// The rule has the evidence that it needs.
@@ -1035,7 +1035,7 @@ impl WorkerEvidence {
                 && held.version <= sample.revision;
             let has_failed = missed_confirm_deadline(held)
                 || self.gone.get(name).is_some_and(|streak| streak.is_proven);
-            (is_current && has_failed && !held.is_released()).then_some((held, (*pid)?))
+            (is_current && has_failed).then_some((held, (*pid)?))
         });
         let kept = Vec::from_iter(kept);
 
