@@ -68,8 +68,10 @@ impl Method for Reconcile {
         let call = Call::new(service.clone(), context.caller.principal().cloned());
         let term = node.leads().ok_or(CallError::NotLeader { leader: None })?;
         let turn = services.service_turns.wait_for_turn(term, &call, context.deadline).await?;
-        if let Some(certificate) = &context.certificate {
-            services.service_turns.record_certificate(&certificate.name);
+        if let Some(caller) = context.caller.principal()
+            && node.table().state.access_tokens().with_name(&caller.name).is_none()
+        {
+            services.service_turns.record_caller_without_token(&caller.name);
         }
 
         let mut round =
@@ -277,7 +279,7 @@ impl Evidence for NodeEvidence<'_> {
         let certificates = table.state.certificates();
         let has_certificate = certificates.accepts_name(caller)
             && (certificates.has_records()
-                || self.services.service_turns.has_seen_certificate(caller));
+                || self.services.service_turns.has_called_without_token(caller));
         !has_token && !has_certificate
     }
 }

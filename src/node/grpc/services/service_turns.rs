@@ -81,8 +81,8 @@ struct Registry {
     reachable_since: Option<Instant>,
     /// The newest call that each identity has lost by an eviction.
     evicted_calls: BTreeMap<Option<Arc<str>>, Instant>,
-    /// The names of the certificates with which calls have arrived.
-    certificates: BTreeSet<Arc<str>>,
+    /// The identities that have called without an access token, and so with a certificate.
+    without_token: BTreeSet<Arc<str>>,
 }
 
 struct Entry {
@@ -125,13 +125,13 @@ impl ServiceTurns {
         timeout_at(deadline, state.lock_owned()).await.map_err(|_| CallError::Expired)
     }
 
-    pub(super) fn record_certificate(&self, name: &Arc<str>) {
-        self.registry.lock().certificates.insert(name.clone());
+    pub(super) fn record_caller_without_token(&self, name: &Arc<str>) {
+        self.registry.lock().without_token.insert(name.clone());
     }
 
-    /// Whether a call of this term had a certificate with this name.
-    pub(super) fn has_seen_certificate(&self, name: &str) -> bool {
-        self.registry.lock().certificates.contains(name)
+    /// Only the calls of this term count.
+    pub(super) fn has_called_without_token(&self, name: &str) -> bool {
+        self.registry.lock().without_token.contains(name)
     }
 
     pub(super) fn last_summary(&self, term: Leader, call: &Call) -> Option<Arc<Summary>> {
