@@ -250,13 +250,13 @@ const BLOCKING_WORK_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn main() -> ExitCode {
     let words: Vec<_> = std::env::args_os().collect();
     let code = execute(words.clone());
-    if code != ExitCode::SUCCESS {
+    if code != 0 {
         user::hold::fail_eval(&Cli::command(), &words, code);
     }
-    code
+    code.into()
 }
 
-fn execute(words: Vec<OsString>) -> ExitCode {
+fn execute(words: Vec<OsString>) -> u8 {
     let cli = match parse_command_line(words) {
         Ok(cli) => cli,
         Err(code) => return code,
@@ -291,18 +291,18 @@ fn execute(words: Vec<OsString>) -> ExitCode {
         }
         Err(error) => {
             eprintln!("error: cannot start the async runtime: {error}");
-            ExitCode::FAILURE
+            1
         }
     }
 }
 
 /// Parses the arguments of the program, and the file of `--config`. On failure, it has printed the
 /// help or an error, and returns the exit code.
-fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, ExitCode> {
+fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, u8> {
     let print = |error: clap::Error| {
         // If the output is closed, the exit code still reports the result.
         let _ = error.print();
-        ExitCode::from(error.exit_code() as u8)
+        error.exit_code() as u8
     };
 
     let mut program = Cli::command();
@@ -344,13 +344,13 @@ fn with_help(error: clap::Error, words: &[OsString]) -> clap::Error {
 
 /// Runs a subcommand and returns its exit code. Errors are printed on stderr, in the format of the
 /// results.
-async fn run(cli: Cli) -> ExitCode {
+async fn run(cli: Cli) -> u8 {
     let Cli { globals, command } = cli;
     let (format, verbose) = (globals.output, globals.verbose);
     if format == Format::Csv && !matches!(command, Command::User(User::History(_))) {
         let error = usage("--output: only `history` prints csv; use table, wide or json");
-        return report(&error, format, verbose).into();
+        return report(&error, format, verbose);
     }
     let result = dispatch(command, globals).await;
-    result.map_or_else(|error| report(&error, format, verbose).into(), |()| ExitCode::SUCCESS)
+    result.map_or_else(|error| report(&error, format, verbose), |()| 0)
 }

@@ -330,10 +330,10 @@ async fn broken_client_toml_stops_only_commands_that_need_the_cluster() {
         let cli = Cli::try_parse_from(std::iter::once("portwarden").chain(line.split_whitespace()));
         crate::run(cli.unwrap()).await
     };
-    assert_eq!(run("list").await, 2.into());
-    assert_eq!(run("run a --ports 1 -- true").await, 2.into());
-    assert_eq!(run(&format!("certs init --dir {}", dir.path().display())).await, 0.into());
-    assert_eq!(run(&format!("down --data-dir {}", dir.path().display())).await, 0.into());
+    assert_eq!(run("list").await, 2);
+    assert_eq!(run("run a --ports 1 -- true").await, 2);
+    assert_eq!(run(&format!("certs init --dir {}", dir.path().display())).await, 0);
+    assert_eq!(run(&format!("down --data-dir {}", dir.path().display())).await, 0);
 }
 
 /// Without `--timeout`, a command does not wait for a node that nobody has started.
@@ -1063,7 +1063,7 @@ async fn certificates_connect_a_client_to_a_node() {
         ("certs node n1 10.0.0.2 --force", 0),
     ] {
         let cli = parse(&format!("{line} --dir {}", dir.path().display())).unwrap();
-        assert_eq!(crate::run(cli).await, code.into(), "{line}");
+        assert_eq!(crate::run(cli).await, code, "{line}");
     }
     let path = |name: &str| dir.path().join(name);
     for name in ["ca.key", "n1.key", "s1.key"] {
@@ -1150,10 +1150,10 @@ async fn each_subcommand_returns_its_exit_code() {
         ("allocate -f /nonexistent", 2),
     ] {
         let cli = parse(&format!("--endpoints {address} {line}")).unwrap();
-        assert_eq!(crate::run(cli).await, code.into(), "{line}");
+        assert_eq!(crate::run(cli).await, code, "{line}");
     }
     let cli = parse("--endpoints 127.0.0.1:1 --timeout 100ms get a").unwrap();
-    assert_eq!(crate::run(cli).await, 6.into());
+    assert_eq!(crate::run(cli).await, 6);
 }
 
 #[tokio::test]
@@ -1162,7 +1162,7 @@ async fn new_token_is_written_to_a_private_file() {
     let path = |name: &str| dir.path().join(name);
     for line in ["init", "node n1 127.0.0.1", "client admin --role admin"] {
         let cli = parse(&format!("certs {line} --dir {}", dir.path().display())).unwrap();
-        assert_eq!(crate::run(cli).await, 0.into(), "{line}");
+        assert_eq!(crate::run(cli).await, 0, "{line}");
     }
     let files = TlsFiles { ca: path("ca.crt"), cert: path("n1.crt"), key: path("n1.key") };
     let (node, address) = node_with(Some(ServerTls::load(files).unwrap())).await;
@@ -1184,7 +1184,7 @@ async fn new_token_is_written_to_a_private_file() {
     ] {
         // The flags can also stand on both sides of the subcommand.
         let cli = parse(&format!("--endpoints {address} {flags} token {line}")).unwrap();
-        assert_eq!(crate::run(cli).await, code.into(), "{line}");
+        assert_eq!(crate::run(cli).await, code, "{line}");
     }
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let token = read_token(&file).unwrap();
@@ -1204,7 +1204,7 @@ async fn tls_mismatch_is_not_reported_as_an_outage() {
     for dir in [&own, &other] {
         for line in ["init", "node n1 127.0.0.1", "client a --role admin"] {
             let cli = parse(&format!("certs {line} --dir {}", dir.path().display())).unwrap();
-            assert_eq!(crate::run(cli).await, 0.into(), "{line}");
+            assert_eq!(crate::run(cli).await, 0, "{line}");
         }
     }
     let [ca, cert, key] = ["ca.crt", "n1.crt", "n1.key"].map(|name| own.path().join(name));
@@ -1235,7 +1235,7 @@ async fn benchmark_removes_its_workers_and_allocations() {
     let (node, address) = node().await;
     for mode in ["--hot", "--workers 2"] {
         let line = format!("--endpoints {address} bench --clients 4 --seconds 1 {mode}");
-        assert_eq!(crate::run(parse(&line).unwrap()).await, 0.into());
+        assert_eq!(crate::run(parse(&line).unwrap()).await, 0);
     }
     let state = node.state();
     assert_eq!((state.worker_count(), state.allocation_count()), (1, 1));

@@ -5,7 +5,6 @@
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use itertools::Itertools as _;
@@ -133,13 +132,12 @@ fn exports(variables: &[(String, String)]) -> String {
 /// closing the user's shell. A shell without `set -e` then continues, and must see no GPU.
 ///
 /// The words are not parsed, because the error may be that they are invalid.
-pub(crate) fn fail_eval(program: &clap::Command, words: &[OsString], code: ExitCode) {
+pub(crate) fn fail_eval(program: &clap::Command, words: &[OsString], code: u8) {
     let subcommand = words.iter().skip(1).find_map(|word| program.find_subcommand(word));
     let line = words.iter().map(|word| word.display()).join(" ").replace('=', " ");
     let is_json = [" -o json", " -ojson", " --output json"].iter().any(|flag| line.contains(flag));
     let is_hold = subcommand.is_some_and(|command| command.get_name() == "hold");
     if is_hold && !is_json && !io::stdout().is_terminal() {
-        let code = (1..=u8::MAX).find(|number| ExitCode::from(*number) == code).unwrap_or(1);
         // If stdout is closed, the exit code still reports the failure.
         let _ = output::emit(&format!("{}\n(exit {code})\n", exports(&run::hiding_variables())));
     }
