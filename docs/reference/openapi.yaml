@@ -171,6 +171,11 @@ paths:
         description: A selector on the labels of the allocation.
         schema:
           type: string
+      - name: owner
+        in: query
+        description: A caller, a team, or `*` for all owners. By default, a Unix user or a scheduler gets the instances of itself and its team, and other roles get all.
+        schema:
+          type: string
       - name: port
         in: query
         description: The name of the port.
@@ -445,10 +450,11 @@ paths:
           owner during that time and for 3 s after it, so that a restarted instance can request it by its number (see
           PORTS_CLOSING). With `closed`, the ports are neither closing nor kept: they are free at once.
         - GPUs and host memory are free at once if the request states that the instance has ended (`now` or `exit_code`).
-        - Without that statement, an allocation that has GPUs or host memory becomes LINGERING and gets a `stop` mark if
-          the request sets `force` or `may_run`. It also does if it has a liveness handle. It ends
+        - Without that statement, an allocation that has GPUs or host memory becomes LINGERING and gets a `stop` mark. It ends
           when the agent has seen its instance end, or with a release that has the statement.
         - So does each grant of a `run`, a job or a handover that is not `uncollected`, even if it has only ports.
+        - Without `force`, `may_run` and a liveness handle, the call waits up to 2 s for the agent's next report. If the GPUs
+          are vacant and no process has the allocation's variables, they are free when the call returns.
 
         If no allocation has the name, `force` ends the place that is kept for the restart of that allocation or slot.
 
@@ -3182,7 +3188,7 @@ components:
             minimum: 0
             type: integer
           type: array
-          description: The ports and GPUs of the inquiry that the instance uses.
+          description: The ports and GPUs of the inquiry that the instance uses, or shows as a lost grant.
         gpus:
           items:
             format: int64
@@ -4537,7 +4543,8 @@ components:
       type: object
       description: |-
         Identifies an operating-system object that exists exactly as long as the instance. The worker's agent checks it,
-        and the cluster frees the allocation after it is gone. Without a handle, the agent can check only ports and GPUs.
+        and the cluster frees the allocation after it is gone. Without a handle, the agent can check only ports, GPUs, and
+        whether a process has the variables PORTWARDEN_NAME and PORTWARDEN_TOKEN of the allocation.
       properties:
         bootId:
           type: string
@@ -4706,7 +4713,7 @@ components:
         - `NO_ROOM`: A server should be replaced, but keeps running. No extra server fits, and it is not safe to stop this one first.
         - `NOT_SERVING`: A server is UNHEALTHY, UNKNOWN or UNREACHABLE.
         - `SETTLING`: The next step waits until the servers or the calls have been stable for long enough.
-        - `FOREIGN_SERVER`: An allocation has the name and the labels of a server, but belongs to another identity. It does not count. After a restore, this can be a server whose `run` has other credentials than its scheduler.
+        - `FOREIGN_SERVER`: An allocation has the name and the labels of a server, but belongs to another identity. It does not count. After a restore, this can be a server whose `run` has other credentials than its scheduler. It is also set if a revoked token has left servers under this service's name. A new service and `stop_all` then wait for their end.
         - `SLOW_CALLER`: More than 45 s have recently passed between two calls. Steps are slower, and no working server stops before its replacement is proven.
     OwnerQuota:
       type: object
@@ -4994,12 +5001,14 @@ components:
       - GPU_FOREIGN_PROCESS
       - GPU_FINDING
       - RANGES_OVERLAP
+      - GRANT_LOST
       - ALLOCATION_LINGERS
       - ALLOCATION_OVERDUE
       - ALLOCATION_END_UNPROVEN
       - REQUEST_WAITS
       - ACCOUNT_AT_LIMIT
       - ALLOCATION_HAS_ORPHANS
+      - ALLOCATION_KEPT_BY_PROCESS
       type: string
       description: |-
         Later versions add kinds. A problem with an unknown kind is still a problem: show its text and its advice.
@@ -5012,7 +5021,7 @@ components:
         - `FEATURE_LEVEL_OUTDATED`: The node supports a higher feature level than the cluster has.
         - `TWO_CLUSTERS`: The nodes belong to two clusters, which may grant the same ports and GPUs.
         - `PREDECESSOR_RUNS`: A node of a cluster that this one has replaced is still running.
-        - `CLUSTER_REPLACED`: A client reports that another cluster has replaced this one.
+        - `CLUSTER_REPLACED`: Another cluster has replaced this one: a client reports it, or it runs at the address of a member.
         - `TWO_VOTERS`: The cluster has a size of three or more, and only two voters. It stops if one of them restarts.
         - `ONE_VOTER`: The cluster has a size of three or more, and a second member, but only one voter. It stops if that one restarts.
         - `MEMBER_PENDING`: The member was added, and its node has not joined yet.
@@ -5044,12 +5053,14 @@ components:
         - `GPU_FOREIGN_PROCESS`: A process without a grant uses a GPU that an allocation holds.
         - `GPU_FINDING`: The agent reports a GPU that the worker's spec lacks, or a process that keeps an ended allocation on its GPU.
         - `RANGES_OVERLAP`: The worker manages ports that another one manages at the same address. Versions before 0.8.0 have accepted such ranges.
+        - `GRANT_LOST`: A live program shows a grant that a restore has lost. Its ports and GPUs are withheld.
         - `ALLOCATION_LINGERS`: The allocation has been LINGERING for too long.
         - `ALLOCATION_OVERDUE`: The allocation was asked to end, and has not ended in time.
         - `ALLOCATION_END_UNPROVEN`: The allocation shows no sign of life, but its agent cannot prove that it has ended.
         - `REQUEST_WAITS`: A request has waited in the queue for more than 6 hours.
         - `ACCOUNT_AT_LIMIT`: An ordinary Unix account is at or near one of its limits.
         - `ALLOCATION_HAS_ORPHANS`: The allocation's `portwarden run` and its program have ended, and an orphaned process keeps its ports and GPUs.
+        - `ALLOCATION_KEPT_BY_PROCESS`: The allocation's start has failed or its ports are closed, but a live process still has its variables.
     Problem.Subject:
       type: object
       description: The objects that a problem concerns. For several of one type, such as three full ranges, this has one of them.
@@ -5740,6 +5751,21 @@ components:
             $ref: '#/components/schemas/MemoryInUse'
           type: array
           description: The last measurements for the allocations that have reserved host memory. They are for display only. At most 1024.
+        shown:
+          items:
+            $ref: '#/components/schemas/ShownGrant'
+          type: array
+          description: The allocations without a handle whose variables a live process has, each with its current token. At most 1024.
+        lost:
+          items:
+            $ref: '#/components/schemas/ShownGrant'
+          type: array
+          description: |-
+            The grants from before a restore that live processes show, with the ports and GPUs that their allocations lack. At
+            most 1024.
+        mayMissLost:
+          type: boolean
+          description: '`lost` may be incomplete, because a process could not be read.'
     ReportResponse:
       type: object
       required:
@@ -6083,6 +6109,38 @@ components:
             type: string
           type: array
           description: 'Users, tokens and certificates, as in SetQuotaRequest.owner. Empty: remove the team.'
+    ShownGrant:
+      type: object
+      description: A grant that the environment of a process names in PORTWARDEN_NAME and PORTWARDEN_TOKEN.
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        pid:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: '0: a process that could not be read may show the grant.'
+        ports:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+        gpus:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: The indexes of the GPUs.
     Sizing:
       type: object
       description: 'The number of voters that the cluster maintains automatically. Further members are spares: learners that can become voters.'
