@@ -1,5 +1,7 @@
 //! Alice submits an endless stream of jobs, and Bob requests whole machines.
 
+#![expect(clippy::single_range_in_vec_init, reason = "the settings are lists of ranges")]
+
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 

@@ -727,7 +727,7 @@ async fn run_crashing_client(
     me: u32,
     seed: u64,
 ) {
-    for crash in 0.. {
+    for crash in 0..=u32::MAX {
         let mut rng = StdRng::seed_from_u64(seed ^ u64::from(crash));
         let lives = Duration::from_millis(rng.random_range(2_000..20_000));
         let credentials = &credentials[(me + crash) as usize % credentials.len()];

@@ -181,6 +181,7 @@ pub fn is_running(pid: u32) -> bool {
 pub fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = 20_000 + (process_number() % PROCESSES_MAX) as u16 * 100;
+    #[expect(clippy::single_range_in_vec_init, reason = "it is a list of ranges")]
     let used = sockets(&[0..=u16::MAX]).expect("the kernel lists the sockets");
     loop {
         let first = start + NEXT.fetch_add(count, Ordering::Relaxed);

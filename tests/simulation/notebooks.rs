@@ -22,7 +22,7 @@ pub fn limit_idleness(owner: &str) -> Request {
 
 /// Waits for the GPU and holds it until it is asked to end, without end.
 pub async fn work(mut caller: Caller, owner: &str) {
-    for round in 0_u64.. {
+    for round in 0..=u64::MAX {
         sleep(Duration::from_millis(100)).await;
         let granted = caller.call(Request::GrantLease(v1::GrantRequest { ttl_ms: 2_000 })).await;
         let Some(Response::GrantLease(v1::GrantResponse { lease: Some(lease), .. })) = granted.ok()

@@ -276,7 +276,7 @@ async fn replica(client: Client, lab: Shared, number: usize) -> String {
 // The servers.
 
 async fn launch_servers(client: Client, lab: Shared) -> String {
-    for pid in 1.. {
+    for pid in 1..=u32::MAX {
         let grant = lab.borrow_mut().to_start.pop();
         match grant {
             Some(grant) => drop(spawn_local(run(client.clone(), lab.clone(), grant, pid))),

@@ -148,7 +148,7 @@ fn status_requests_do_not_block_a_new_node() {
         let writes = (0..8).map(|writer| {
             let mut client = NodeClient::to(&cluster, writer % 3);
             async move {
-                for round in 0.. {
+                for round in 0..=u64::MAX {
                     let name = format!("c{writer}-{round}");
                     let held = client.allocate(claim(&name, "w", 1)).await.expect("a port");
                     client.release(&name, held.token).await.expect("a release");

@@ -343,6 +343,7 @@ impl Client {
         let replaced = ReplacedClusters::load(options.members_dir.as_deref());
         let affinity = Arc::new(Affinity::new(replaced, saved.as_ref()));
 
+        #[expect(clippy::disallowed_methods, reason = "a simulation passes a seed")]
         let rng = options.seed.map_or_else(rand::make_rng, StdRng::seed_from_u64);
         let refresh_members_every = options.refresh_members_every;
         let endpoints = Endpoints::new(

@@ -79,7 +79,7 @@ impl<'a> Sample<'a> {
 
     /// Continues in real time, without an end.
     pub async fn play(mut self) {
-        for round in 0.. {
+        for round in 0..=u64::MAX {
             let (cluster, lease) = (self.cluster, self.lease.id());
             let calls = SERVICES.iter().map(|service| service.play(cluster, lease, round));
             for error in join_all(calls).await.into_iter().filter_map(Result::err) {

@@ -11,6 +11,7 @@
 //! `portwarden_util::spawn_blocking`.
 
 #![expect(clippy::disallowed_types, reason = "this crate is the adapter to the host")]
+#![expect(clippy::single_range_in_vec_init, reason = "probes take lists of port ranges")]
 #![cfg_attr(test, expect(clippy::disallowed_methods, reason = "a test polls the GPU driver"))]
 
 mod absence;

@@ -460,6 +460,10 @@ fn jobs_keep_their_grants_through_a_restore() {
     machine.output("root", "rm -r /var/up");
     let _up = machine.up("root", "--worker w --enforce --data-dir /var/up --restore /var/backup");
     assert_eq!(machine.output("carol", &format!("portwarden run --gpus 1 -- {PROBE}")), "gpu3");
+
+    // The worker is ready as soon as the GPU of the newer job is withheld, before its adoption.
+    newer.run.wait_for_stderr("claimed it again");
+    wait_for("the right to the GPU", || (newer.sh(PROBE) == "gpu2").then_some(()));
     assert_eq!([older.sh(PROBE), newer.sh(PROBE)], ["gpu1 20001", "gpu2"]);
     assert_eq!(["alice", "bob"].map(|user| machine.output(user, PROBE)), ["20001", ""]);
 }

@@ -199,7 +199,7 @@ fn publish_ports() {
         batch.extend(message(0xa06, 0xc05, 2, 0, &rule));
     }
     batch.extend(message(0x11, 1, 0, 10, &[]));
-    let mut netlink = Socket::new(NETLINK_NETFILTER).expect("netfilter");
+    let netlink = Socket::new(NETLINK_NETFILTER).expect("netfilter");
     netlink.bind_auto().expect("an address");
     netlink.send_to(&batch, &SocketAddr::new(0, 0), 0).expect("it is sent");
     for _ in 0..ports.len() + 2 {

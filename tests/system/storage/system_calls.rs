@@ -106,7 +106,7 @@ fn failed_sync_ends_the_process() {
 fn write_until_killed(dir: &Path) {
     let log = LogStore::open(dir).unwrap();
     let mut term = log.bounds().1.map_or(1, |last| last.term + 1);
-    for round in 0_u64.. {
+    for round in 0..=u64::MAX {
         let (purged, last) = log.bounds();
         if let Some(last) = last.filter(|last| round % 5 == 4 && last.index > 20) {
             let keep = log.read(last.index - 3..last.index, usize::MAX).unwrap()[0].at;

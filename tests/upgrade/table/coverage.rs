@@ -198,7 +198,7 @@ impl Coverage {
                     before.allocation(held.name()).is_some_and(|old| old.is_starting());
                 self.count_if(held.is_starting() && !was_starting, Situation::ConfirmedAsStarting);
                 self.count_if(
-                    was_starting && held.unhealthy.is_none(),
+                    was_starting && held.marks().unhealthy.is_none(),
                     Situation::ReadyAfterStarting,
                 );
             }
@@ -219,7 +219,7 @@ impl Coverage {
                 let has_slot = allocation.claim.slot.is_some();
                 self.count_if(has_slot && before.queue_len() > 0, Situation::SlotReleasedWithQueue);
             }
-            Event::Stopping(held) => match held.stop.as_ref().map(|stop| stop.cause) {
+            Event::Stopping(held) => match held.marks().stop.map(|stop| stop.cause) {
                 Some(StopCause::Preempted) => self.count(Situation::Preemption),
                 Some(StopCause::Idle) => self.count(Situation::IdleHolderStopped),
                 Some(StopCause::Expired) => self.count(Situation::TimeLimitOver),
@@ -273,7 +273,7 @@ impl Coverage {
                 && !held.is_leaving()
         });
         self.count_if(
-            is_behind_old_holder && !reservation.has_victims,
+            is_behind_old_holder && !reservation.is_hard,
             Situation::ReservationBehindOldHolder,
         );
     }

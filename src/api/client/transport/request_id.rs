@@ -32,6 +32,7 @@ pub(crate) struct RequestIds(AtomicU64);
 
 impl RequestIds {
     pub fn new(seed: Option<u64>) -> RequestIds {
+        #[expect(clippy::disallowed_methods, reason = "a simulation passes a seed")]
         let mut rng = seed.map_or_else(rand::make_rng, StdRng::seed_from_u64);
         RequestIds(AtomicU64::new(rng.next_u64()))
     }

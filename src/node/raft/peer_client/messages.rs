@@ -1,6 +1,8 @@
 //! Sends Raft's own messages to one member: votes, log entries, snapshots and transfers of the
 //! leadership.
 
+#![expect(clippy::result_large_err, reason = "openraft defines the errors")]
+
 mod heartbeats;
 
 use std::sync::Arc;
@@ -73,21 +75,18 @@ impl PeerClient {
         }
     }
 
-    #[expect(clippy::result_large_err, reason = "openraft defines the error")]
     fn rpc(&self) -> Result<Rpc<Channel>, Rejected> {
         self.network
             .rpc(Lane::Raft, &self.address())
             .map_err(|why| Unreachable::from_string(why).into())
     }
 
-    #[expect(clippy::result_large_err, reason = "openraft defines the error")]
     fn check_not_paused(&self, term: Option<u64>) -> Result<(), Rejected> {
         let checked = self.network.election_pause.check_replication(term);
         checked.map_err(|why| Unreachable::from_string(why).into())
     }
 
     /// Fails if the peer no longer has the address of a stream. Responses from there do not count.
-    #[expect(clippy::result_large_err, reason = "openraft defines the error")]
     fn check_not_moved(&self, address: &str) -> Result<(), Rejected> {
         if self.address() != address {
             return Err(self.broken(address, "has moved to another address"));
@@ -181,7 +180,6 @@ impl PeerClient {
         self.network.identities.read_vote(vote)
     }
 
-    #[expect(clippy::result_large_err, reason = "openraft defines the error")]
     fn read_append(&self, answer: proto::AppendResponse) -> AppendReply {
         self.network.identities.learn(self.target, &answer.incarnation);
         let read = || match answer.result.ok_or("the result is missing")? {

@@ -118,6 +118,7 @@ impl Sweeper {
 
     /// Accepts a sample of an agent. Works only on the leader. The commands that follow from the
     /// sample are proposed in the background.
+    #[expect(clippy::result_large_err, reason = "an agent reports only every few seconds")]
     pub async fn report(
         &self,
         sample: Sample,

@@ -266,6 +266,7 @@ impl Membership {
         self.history.flush(state.revision, deadline).await?;
         // A leader without a usable store lacks everything.
         let missing = self.history.missing(state.revision).await;
+        #[expect(clippy::single_range_in_vec_init, reason = "it is a list of ranges")]
         let missing = missing.unwrap_or_else(|_| vec![1..=state.revision.0]);
         if missing.is_empty() || self.stays_silent(id, deadline).await {
             return Ok(());

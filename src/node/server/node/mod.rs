@@ -442,6 +442,7 @@ impl Node {
     }
 
     /// Accepts a sample of an agent.
+    #[expect(clippy::result_large_err, reason = "an agent reports only every few seconds")]
     pub fn report(
         &self,
         sample: Sample,

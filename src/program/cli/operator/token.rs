@@ -19,7 +19,6 @@ use portwarden_identity::Role;
 use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
 use rand::TryRng as _;
-use rand::rngs::SysRng;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use tempfile::NamedTempFile;
@@ -249,7 +248,9 @@ impl Secret {
     /// the disk, so that no token is created whose text is then lost.
     pub fn new(prefix: &str, file: Option<PathBuf>) -> anyhow::Result<Secret> {
         let mut random = [0; 32];
-        SysRng.try_fill_bytes(&mut random).context("cannot get random bytes for the token")?;
+        #[expect(clippy::disallowed_types, reason = "a secret must not follow from a seed")]
+        let mut source = rand::rngs::SysRng;
+        source.try_fill_bytes(&mut random).context("cannot get random bytes for the token")?;
         let hex: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
         let text = format!("{prefix}{hex}");
         let Some(file) = file else { return Ok(Secret { text, file: None }) };

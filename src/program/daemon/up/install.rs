@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use itertools::Itertools as _;
-use portwarden_util::{Publish, fill_file, write_file};
+use portwarden_util::{Publish, write_file};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
@@ -223,13 +223,14 @@ fn open_to_users(file: &Path) -> anyhow::Result<Option<PathBuf>> {
 }
 
 /// Copies the running program, even if its file was replaced meanwhile. An earlier copy is replaced
-/// atomically.
+/// atomically. So is a symbolic link, which `write_file` would refuse.
 fn copy_program() -> io::Result<PathBuf> {
+    let mut temp = tempfile::NamedTempFile::new_in(COPY_DIR)?;
+    io::copy(&mut File::open("/proc/self/exe")?, temp.as_file_mut())?;
+    temp.as_file().set_permissions(Permissions::from_mode(0o755))?;
+    temp.as_file().sync_all()?;
     let copy = Path::new(COPY_DIR).join("portwarden");
-    fill_file(&copy, 0o700, Publish::Replace, |new| {
-        io::copy(&mut File::open("/proc/self/exe")?, new)?;
-        new.set_permissions(Permissions::from_mode(0o755))
-    })?;
+    temp.persist(&copy)?;
     Ok(copy)
 }
 

@@ -63,6 +63,7 @@ impl Rendezvous {
 
 /// Closing connections do not count, because they can be those of the port's last user.
 async fn is_open(port: u16) -> io::Result<bool> {
+    #[expect(clippy::single_range_in_vec_init, reason = "it is a list of ranges")]
     let found = spawn_blocking(move || sockets(&[port..=port])).await??;
     Ok(found.iter().any(|socket| socket.state != SocketState::Closing))
 }
