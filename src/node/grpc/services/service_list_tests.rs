@@ -10,6 +10,7 @@ use portwarden_proto::methods::{self, Method};
 use portwarden_proto::v1;
 use portwarden_proto::v1::service::State;
 use portwarden_server::LocalCalls as _;
+use portwarden_table::Command;
 use portwarden_table::Leader;
 use prost::Message;
 use tokio::time::{Instant, advance};
@@ -58,7 +59,12 @@ fn on(worker: &str, service: &str) -> v1::ReconcileRequest {
 #[tokio::test(start_paused = true)]
 async fn service_of_a_renamed_token_is_abandoned_and_not_doubled() {
     let node = TestNode::start().await;
+    let (principal, hash) = (scheduler("old", ""), [7; 32]);
+    node.apply(Command::CreateAccessToken { principal, hash, expires_at: None, bootstrap: false })
+        .await;
     start_server(&node, scheduler("old", ""), "llm").await;
+    node.apply(Command::RevokeAccessToken { name: "old".into() }).await;
+
     advance(ABANDON_TIMEOUT - Duration::from_secs(10)).await;
     let [silent] = list(&node, "llm").await.try_into().unwrap();
     assert_eq!(silent.state(), State::Complete);
