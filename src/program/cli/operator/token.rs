@@ -248,9 +248,9 @@ impl Secret {
     /// the disk, so that no token is created whose text is then lost.
     pub fn new(prefix: &str, file: Option<PathBuf>) -> anyhow::Result<Secret> {
         let mut random = [0; 32];
-        #[expect(clippy::disallowed_types, reason = "a secret must not follow from a seed")]
-        let mut source = rand::rngs::SysRng;
-        source.try_fill_bytes(&mut random).context("cannot get random bytes for the token")?;
+        rand::rngs::SysRng
+            .try_fill_bytes(&mut random)
+            .context("cannot get random bytes for the token")?;
         let hex: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
         let text = format!("{prefix}{hex}");
         let Some(file) = file else { return Ok(Secret { text, file: None }) };
