@@ -7,3 +7,7 @@
 //! default members, but `cargo run` still compiles only the program.
 //!
 //! `tests/repository/builds.rs` fails if a dependency is missing here.
+
+// Cargo would warn that these dependencies are unused.
+#[cfg(feature = "testing")]
+use {fail as _, fuser as _, goldenscript as _, proptest as _, todc_utils as _, tokio as _};
