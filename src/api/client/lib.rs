@@ -393,7 +393,10 @@ impl Client {
     /// [`ClientError::Endpoint`] for another scheme, a malformed host, a port outside 1 to 65535,
     /// or a relative path.
     pub fn endpoint(endpoint: &str) -> Result<Endpoint> {
-        let bad = |why: &str| ClientError::Endpoint { endpoint: endpoint.into(), why: why.into() };
+        let bad = |why: &str| ClientError::Endpoint {
+            endpoint: portwarden_util::secret::redact(endpoint).into(),
+            why: why.into(),
+        };
         let (scheme, authority) = match endpoint.strip_prefix(UNIX_SCHEME) {
             // HTTP needs an authority, although the connection does not use it.
             Some(path) if path.starts_with('/') => ("http".into(), "localhost:80"),

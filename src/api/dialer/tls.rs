@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fmt, fs, io};
 
+use portwarden_util::secret::redact;
+use portwarden_util::text::{self, FILE_MAX_BYTES, TextError};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::client::ClientConfig;
@@ -33,8 +35,8 @@ pub const TUNNEL_PROTOCOL: &[u8] = b"portwarden-tunnels";
 /// A PEM file that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("{}: cannot be read: {error}; check the path and its permissions", .file.display())]
-    Unreadable { file: PathBuf, error: io::Error },
+    #[error("{}: {error}", .file.display())]
+    Unreadable { file: PathBuf, error: TextError },
     #[error("{}: contains no {expected} in PEM format", .file.display())]
     Missing { file: PathBuf, expected: &'static str },
     #[error("{}: is not valid: {problem}; create it again", .file.display())]
@@ -194,12 +196,18 @@ pub fn tls13<Side: ConfigSide>(
     config.unwrap_or_else(|error| unreachable!("ring supports TLS 1.3: {error}"))
 }
 
-pub fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
-    fs::read(file).map_err(|error| TlsError::Unreadable { file: file.into(), error })
+/// Reads a PEM file.
+pub fn read(file: &Path) -> Result<String, TlsError> {
+    let pem = text::read_file(file, FILE_MAX_BYTES).map_err(|error| {
+        let file = redact(&file.to_string_lossy()).into_owned().into();
+        TlsError::Unreadable { file, error }
+    })?;
+    // A bundle is often made with `cat`. The parser would skip a part that has a byte order mark.
+    Ok(pem.replace('\u{feff}', ""))
 }
 
 pub fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(file)?).collect();
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(read(file)?.as_bytes()).collect();
     let found = found.map_err(|error| invalid(file, error))?;
     if found.is_empty() {
         return Err(TlsError::Missing { file: file.into(), expected: "certificate" });
@@ -219,7 +227,8 @@ pub fn read_roots(file: &Path) -> Result<RootCertStore, TlsError> {
 /// Reads the own certificate and its key.
 pub fn read_own(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
     let chain = read_certificates(cert)?;
-    let private_key = PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|error| match error {
+    let private_key = PrivateKeyDer::from_pem_slice(read(key)?.as_bytes());
+    let private_key = private_key.map_err(|error| match error {
         pem::Error::NoItemsFound => {
             TlsError::Missing { file: key.into(), expected: "unencrypted private key" }
         }
@@ -240,3 +249,23 @@ pub fn read_own(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
 
 /// A TCP connection without TLS (`Left`) or with it (`Right`).
 pub type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_part_of_a_bundle_from_windows_is_read() {
+        let part = "\u{feff}-----BEGIN CERTIFICATE-----\r\nAQID\r\n-----END CERTIFICATE-----\r\n";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, part.repeat(2)).unwrap();
+        assert_eq!(read_certificates(file.path()).unwrap(), vec![vec![1, 2, 3].into(); 2]);
+    }
+
+    #[test]
+    fn token_in_place_of_a_path_is_not_shown() {
+        let error = ClientTls::load(format!("pwt_{}", "5e".repeat(32)).into(), None).unwrap_err();
+        let shown = format!("{error} {error:?}");
+        assert!(shown.starts_with("pwt_…: cannot be read") && !shown.contains("5e5e"), "{shown}");
+    }
+}

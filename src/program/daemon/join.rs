@@ -9,12 +9,12 @@
 //!
 //! So the new machine sends the secret only to a node of this cluster (`redeem`).
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use portwarden_client::{Client, ClientTls, Options, TOKEN_PREFIX, TokenFile, read_token};
+use portwarden_dialer::tls;
 use portwarden_listener::host_of;
 use portwarden_listener::tls::{MachineCertificates, MachineRequest, find_authority, fingerprint};
 use portwarden_proto::v1;
@@ -81,7 +81,7 @@ pub fn is_token_file(file: &Path) -> bool {
 
 /// Whether the file has a join token of a cluster that does not have this CA.
 pub(crate) fn is_of_other_cluster(file: &Path, ca: &Path) -> bool {
-    let (Ok(join_token), Ok(ca)) = (read_token(file), fs::read_to_string(ca)) else { return false };
+    let (Ok(join_token), Ok(ca)) = (read_token(file), tls::read(ca)) else { return false };
     let created_by = ca_sha256(&join_token);
     let own = parse_pem(&ca).map(|ca| fingerprint(&ca));
     created_by.is_some_and(|sha256| own.is_ok_and(|own| own != sha256))

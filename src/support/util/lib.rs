@@ -1,11 +1,13 @@
-//! Helpers for all modules: blocking work on separate threads, files that are written as a whole, a
-//! standard error that never blocks, and rate limits.
+//! Helpers for all modules: blocking work on separate threads, files that are written as a whole, the
+//! text files of users, a standard error that never blocks and shows no secrets, and rate limits.
 
 mod background;
 mod file;
 #[cfg(feature = "runtime")]
 pub mod runtime;
+pub mod secret;
 pub mod stderr;
+pub mod text;
 mod token_bucket;
 mod warning;
 

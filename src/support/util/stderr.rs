@@ -15,6 +15,8 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use tracing::warn;
 
+use crate::secret::redact;
+
 /// The size of the queue, which is enough for about 20 000 lines.
 const QUEUE_MAX_BYTES: usize = 4 << 20;
 /// How long an exit waits for the reader: first for all lines, and then for the last ones.
@@ -24,13 +26,18 @@ const LAST_LINES_MAX_BYTES: usize = 16 << 10;
 
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 
-/// The standard error of this process. The queue keeps or drops each write as a whole.
+/// The standard error of this process. The queue keeps or drops each write as a whole. Access
+/// tokens in a write are redacted.
 pub struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let Some(queue) = QUEUE.get() else { return io::stderr().write(bytes) };
-        queue.push(bytes.into());
+        let text = String::from_utf8_lossy(bytes);
+        let text = redact(&text);
+        match QUEUE.get() {
+            Some(queue) => queue.push(text.as_bytes().into()),
+            None => io::stderr().write_all(text.as_bytes())?,
+        }
         Ok(bytes.len())
     }
 

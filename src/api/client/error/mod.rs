@@ -5,10 +5,12 @@ pub(crate) mod endpoint_error;
 pub(crate) mod kind;
 
 use std::collections::HashMap;
+use std::fmt;
 use std::time::Duration;
 
 use portwarden_dialer::error::{ConnectionError, is_connect_error};
 use portwarden_proto::{DOMAIN, Precondition, Reason, error_keys as keys};
+use portwarden_util::secret::redact;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, ResourceInfo, StatusExt};
 
@@ -17,34 +19,45 @@ use self::endpoint_error::{Cause, EndpointErrors};
 /// The result of a call.
 pub type Result<T, E = ClientError> = std::result::Result<T, E>;
 
-/// The reason why a call failed.
+/// The reason why a call failed. Its message has no access token, even if the caller has passed one
+/// as an endpoint or a name.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// An endpoint passed to the client is malformed, or there is none.
     #[error("endpoint {endpoint:?} {why}")]
     Endpoint { endpoint: String, why: String },
     /// The cluster rejected the request and changed nothing.
-    #[error("{}", .0.status.message())]
+    #[error("{}", redact(.0.status.message()))]
     Refused(Box<Refused>),
     /// No endpoint served the request within the timeout. The cluster has changed nothing, so a
     /// retry is safe.
     ///
     /// `overloaded` is true if every endpoint that answered was overloaded. `why` has the last
     /// error of each endpoint.
-    #[error("{}: {why}", summarize(why))]
+    #[error("{}: {}", summarize(why), redact(&why.to_string()))]
     Unavailable { why: EndpointErrors, overloaded: bool },
     /// The change may or may not be done. Retry the call with the same uid or token to find out.
     ///
     /// If a request got no result, `why` has its id, for a search in the logs of the nodes.
-    #[error("outcome unknown: {why}")]
+    #[error("outcome unknown: {}", redact(.why))]
     OutcomeUnknown { why: String },
 }
 
 /// A rejection by the cluster: the gRPC status, and its decoded `google.rpc` details.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Refused {
     pub status: Status,
     pub details: ErrorDetails,
+}
+
+/// `unwrap` prints this form, and a node repeats the names of the request.
+impl fmt::Debug for Refused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Refused { status, details } = self;
+        let (code, message) = (status.code(), status.message());
+        let fields = format!("code: {code:?}, message: {message:?}, details: {details:?}");
+        write!(f, "Refused {{ {} }}", redact(&fields))
+    }
 }
 
 impl Refused {
@@ -291,6 +304,19 @@ mod tests {
     fn sent(code: Code, reason: Reason, domain: &str) -> Status {
         let details = ErrorDetails::with_error_info(reason, domain, HashMap::new());
         Status::with_error_details(code, "text", details)
+    }
+
+    #[test]
+    fn token_in_place_of_a_name_or_an_endpoint_is_not_shown() {
+        let token = format!("pwt_{}", "5e".repeat(32));
+        let details = ErrorDetails::with_resource_info("allocation", &token, "", "");
+        let message = format!("there is no allocation {token}");
+        let status = Status::with_error_details(Code::NotFound, message, details.clone());
+        let refused = ClientError::Refused(Box::new(Refused { status, details }));
+        for error in [refused, crate::Client::endpoint(&token).unwrap_err()] {
+            let shown = format!("{error} {error:?}");
+            assert!(shown.contains("pwt_…") && !shown.contains("5e5e"), "{shown}");
+        }
     }
 
     #[test]

@@ -68,9 +68,8 @@ impl CertificateAuthority {
         let [cert, key] = ["ca.crt", "ca.key"].map(|name| dir.join(name));
         // This checks that the key belongs to the certificate.
         read_own(&cert, &key)?;
-        let text = |file: &Path| String::from_utf8(read(file)?).map_err(|why| invalid(file, why));
-        let certificate = text(&cert)?;
-        let key_pair = KeyPair::from_pem(&text(&key)?)
+        let certificate = read(&cert)?;
+        let key_pair = KeyPair::from_pem(&read(&key)?)
             .map_err(|_| invalid(&key, "it must be a private key in PKCS#8 format"))?;
         let issuer = Issuer::from_ca_cert_pem(&certificate, key_pair);
         Ok(CertificateAuthority { certificate, issuer: issuer.map_err(|why| invalid(&cert, why))? })
