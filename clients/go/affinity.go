@@ -63,8 +63,8 @@ func loadAffinity(stateDir string, endpoints []*endpoint) *affinity {
 	a.file = filepath.Join(stateDir, name[:min(len(name), fileNameMaxBytes)]+".members")
 
 	// A missing or damaged file counts as a first start.
-	text, _ := os.ReadFile(a.file)
-	lines := strings.Fields(string(text))
+	text, _ := readText(a.file)
+	lines := strings.Fields(text)
 	if len(lines) >= 2 && lines[0] == a.configured && clusterID.FindString(lines[1]) == lines[1] {
 		a.own = cluster{lines[1], lines[2:]}
 	}

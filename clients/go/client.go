@@ -18,6 +18,7 @@ package portwarden
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"os"
 	"strings"
 	"sync/atomic"
@@ -36,10 +37,11 @@ type Config struct {
 	// Endpoints lists all nodes as "host:port" or "http(s)://host:port", or the socket of
 	// `portwarden up` as "unix:PATH". One load balancer or DNS name for all nodes works too.
 	//
-	// If it is empty, the client reads PORTWARDEN_ENDPOINTS. Only then does it also take missing
+	// If it is nil, the client reads PORTWARDEN_ENDPOINTS. Only then does it also take missing
 	// credentials from PORTWARDEN_CA, PORTWARDEN_CERT, PORTWARDEN_KEY and PORTWARDEN_TOKEN_FILE, so
 	// that they never reach another cluster. Without that variable, the client uses the socket
 	// /run/portwarden/portwarden.sock if it exists and no credential is set, or else 127.0.0.1:7601.
+	// An empty list or an empty variable is an error.
 	Endpoints []string
 
 	// CAFile has the certificate of the cluster's CA. A client with any of these four files uses
@@ -81,7 +83,10 @@ type Client struct {
 
 // New checks the settings and returns a client. The first call opens a connection.
 func New(config Config) (*Client, error) {
-	if len(config.Endpoints) == 0 {
+	if config.Endpoints == nil {
+		if err := refuseEmptyVariables(); err != nil {
+			return nil, err
+		}
 		config = config.withEnvironment()
 	}
 
@@ -132,6 +137,19 @@ func (c *Client) Close() error {
 func (c *Client) Caller(ctx context.Context) (string, error) {
 	response, _, err := call[membersResponse](ctx, c, "Cluster/ListMembers", read, membersRequest{EndpointsOnly: true})
 	return response.Caller, err
+}
+
+// refuseEmptyVariables keeps a mistake in a script from selecting the default cluster or identity.
+func refuseEmptyVariables() error {
+	for _, name := range []string{
+		"PORTWARDEN_ENDPOINTS", "PORTWARDEN_CA", "PORTWARDEN_CERT", "PORTWARDEN_KEY",
+		"PORTWARDEN_TOKEN_FILE",
+	} {
+		if value, isSet := os.LookupEnv(name); isSet && value == "" {
+			return fmt.Errorf("portwarden: %s is empty: give it a value, or unset it", name)
+		}
+	}
+	return nil
 }
 
 func (config Config) withEnvironment() Config {

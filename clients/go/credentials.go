@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -60,26 +61,44 @@ func loadTLS(config Config) (*tls.Config, error) {
 	settings := &tls.Config{NextProtos: []string{"http/1.1"}}
 
 	if config.CAFile != "" {
-		text, err := os.ReadFile(config.CAFile)
+		text, err := readText(config.CAFile)
 		if err != nil {
 			return nil, fmt.Errorf("portwarden: cannot read the CA: %w", err)
 		}
 		settings.RootCAs = x509.NewCertPool()
-		if !settings.RootCAs.AppendCertsFromPEM(text) {
+		if !settings.RootCAs.AppendCertsFromPEM([]byte(text)) {
 			return nil, fmt.Errorf("portwarden: %s has no certificate in PEM format", config.CAFile)
 		}
 	}
 
 	if config.CertFile != "" || config.KeyFile != "" {
-		keyFile := cmp.Or(config.KeyFile, config.CertFile)
-		pair, err := tls.LoadX509KeyPair(config.CertFile, keyFile)
+		pair, err := loadKeyPair(config.CertFile, cmp.Or(config.KeyFile, config.CertFile))
 		if err != nil {
-			return nil, fmt.Errorf("portwarden: cannot load the certificate %q with the key %q: %w",
-				config.CertFile, keyFile, err)
+			return nil, fmt.Errorf("portwarden: cannot load the certificate and its key: %w", err)
 		}
 		settings.Certificates = []tls.Certificate{pair}
 	}
 	return settings, nil
+}
+
+func loadKeyPair(certFile, keyFile string) (tls.Certificate, error) {
+	if certFile == "" {
+		return tls.Certificate{}, errors.New("the key is set, and the certificate is not")
+	}
+	cert, err := readText(certFile)
+	if err != nil {
+		return tls.Certificate{}, err
+	}
+	key, err := readText(keyFile)
+	if err != nil {
+		return tls.Certificate{}, err
+	}
+
+	pair, err := tls.X509KeyPair([]byte(cert), []byte(key))
+	if err != nil {
+		return pair, fmt.Errorf("%s and %s: %w", certFile, keyFile, err)
+	}
+	return pair, nil
 }
 
 // readToken returns the access token in a file, or "" without a file. No error contains the token.
@@ -87,14 +106,14 @@ func readToken(file string) (string, error) {
 	if file == "" {
 		return "", nil
 	}
-	text, err := os.ReadFile(file)
+	text, err := readText(file)
 	if err != nil {
 		return "", fmt.Errorf("portwarden: cannot read the access token: %w", err)
 	}
 
-	words := strings.Fields(string(text))
-	if len(words) != 1 {
+	token := strings.TrimSpace(text)
+	if token == "" || strings.ContainsFunc(token, func(r rune) bool { return r < '!' || r > '~' }) {
 		return "", fmt.Errorf("portwarden: %s must have one access token, and nothing else", file)
 	}
-	return words[0], nil
+	return token, nil
 }

@@ -143,7 +143,8 @@ func parseEndpoint(text string) (scheme, name string, err error) {
 
 	_, port, err := net.SplitHostPort(name)
 	if err != nil || !isPort(port) || strings.ContainsAny(name, "/@ ") || (scheme != "http" && scheme != "https") {
-		return "", "", fmt.Errorf("portwarden: endpoint %q must be host:port, http(s)://host:port or unix:PATH", text)
+		return "", "", fmt.Errorf("portwarden: endpoint %q must be host:port, http(s)://host:port or unix:PATH",
+			hideSecrets(text))
 	}
 	return scheme, name, nil
 }

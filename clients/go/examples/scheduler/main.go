@@ -2,6 +2,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -29,8 +30,12 @@ func main() {
 	}
 	for ; ; time.Sleep(2 * time.Second) {
 		var model Model
-		if text, err := os.ReadFile(os.Args[1]); err != nil || json.Unmarshal(text, &model) != nil {
-			log.Fatalf("cannot read a model from %s", os.Args[1])
+		text, err := os.ReadFile(os.Args[1])
+		if err == nil {
+			err = json.Unmarshal(bytes.TrimPrefix(text, []byte("\ufeff")), &model)
+		}
+		if err != nil {
+			log.Fatalf("%s must be JSON in UTF-8: %v", os.Args[1], err)
 		}
 
 		service, err := pw.Reconcile(context.Background(), portwarden.ReconcileRequest{
