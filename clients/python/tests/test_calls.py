@@ -302,7 +302,7 @@ def test_listing_starts_again_if_a_page_has_expired(node: Fake, pw: Client) -> N
     for name in "abcde":
         pw.allocate(Claim(name, ports=[Ports()]))
     node.answers["Allocator/List"].append(reason("aborted", "PAGE_EXPIRED"))
-    listing = pw.allocations(name_prefix="")
+    listing = pw.allocations()
     assert [allocation.name for allocation in listing] == list("abcde")
     assert listing.revision == node.revision
 

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import traceback
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from fake import Fake
 
-from portwarden_client import AsyncClient, Claim, Client, Ports, _config
+from portwarden_client import AsyncClient, Claim, Client, Ports, _config, _config_file
 from portwarden_client._transport.credentials import Sources
 
 WEB = Claim("web", ports=[Ports("http")])
+SHARED = json.loads(
+    (Path(__file__).parents[3] / "tests/clients/client_toml_cases.json").read_bytes()
+)
 
 
 def test_hold_uses_the_cluster_and_the_worker_of_this_machine(node: Fake, config: Path) -> None:
@@ -45,18 +51,39 @@ def test_given_endpoints_get_no_configured_credentials(node: Fake, config: Path)
         assert pw.allocations() == []
 
 
-@pytest.mark.parametrize("text", ["endpoints = [", 'endpoints = "a:1"', "worker = 1", None])
-def test_invalid_file_is_an_error_that_names_it(config: Path, text: str | None) -> None:
-    if text is None:
-        config.unlink()
-    else:
-        config.write_text(text)
+@pytest.mark.parametrize("case", SHARED["cases"], ids=lambda case: case["text"])
+def test_file_is_accepted_or_refused_as_by_the_command(config: Path, case: dict[str, Any]) -> None:
+    config.write_bytes(case["text"].encode())
+    if "settings" in case:
+        assert _config_file.read(config) == case["settings"]
+        return
+
+    with pytest.raises(ValueError, match=str(config)) as error:
+        Client()
+    assert case["refusal"] in str(error.value).replace(str(config), "")
+    assert SHARED["secret"] not in "".join(traceback.format_exception(error.value))
+
+
+def test_missing_file_is_an_error_that_names_it(config: Path) -> None:
+    config.unlink()
     with pytest.raises(ValueError, match=str(config)):
         Client()
 
 
+@pytest.mark.parametrize(
+    "setting",
+    ["ENDPOINTS=", "ENDPOINTS= ,", "CA=", "CERT=", "KEY=", "TOKEN_FILE=", "CLIENT_CONFIG="],
+)
+def test_empty_variable_is_an_error(monkeypatch: pytest.MonkeyPatch, setting: str) -> None:
+    name, value = f"PORTWARDEN_{setting}".split("=")
+    monkeypatch.setenv(name, value)
+    with pytest.raises(ValueError, match=name):
+        Client()
+
+
 def test_socket_is_preferred_and_needs_no_credentials(config: Path) -> None:
-    config.write_text('socket = "pw.sock"\nendpoints = ["a:1"]\nca = "ca.crt"\ncert = "a.crt"\n')
+    credentials = 'ca = "ca.crt"\ncert = "a.crt"\nkey = "a.key"\n'
+    config.write_text(f'socket = "pw.sock"\nendpoints = ["a:1"]\n{credentials}')
     local = [f"unix:{config.with_name('pw.sock')}"]
     assert _config.load(Sources()) == _config.Config(local, Sources(), "")
     assert _config.load(Sources(ca="own.crt")).endpoints == ["a:1"]

@@ -11,7 +11,17 @@ from typing import Any
 import pytest
 from fake import Fake
 
-from portwarden_client import Claim, Client, Duration, Gpus, HistoryFilter, NotFound, Ports
+from portwarden_client import (
+    Allocation,
+    Claim,
+    Client,
+    Duration,
+    Gpus,
+    HistoryFilter,
+    NotFound,
+    Ports,
+    Quota,
+)
 from portwarden_client._durations import to_seconds
 from portwarden_client._holding.command import claim_flags
 
@@ -103,3 +113,45 @@ def test_error_shows_the_form_of_an_argument(
 ) -> None:
     with pytest.raises((TypeError, ValueError), match=re.escape(advice)):
         call(pw)
+
+
+EMPTY_VALUES: dict[str, Callable[[Client], object]] = {
+    "allocations name_prefix": lambda pw: pw.allocations(name_prefix=""),
+    "allocations selector": lambda pw: pw.allocations(selector=" "),
+    "queue worker": lambda pw: pw.queue(worker=""),
+    "workers selector": lambda pw: pw.workers(selector=""),
+    "usage selector": lambda pw: pw.usage(selector=""),
+    "watch name_prefix": lambda pw: pw.watch(name_prefix=""),
+    "follow selector": lambda pw: pw.follow(selector=""),
+    "history owner": lambda pw: pw.history(HistoryFilter(owner="")),
+    "history name": lambda pw: pw.history(HistoryFilter(name="")),
+    "set_quota owner": lambda pw: pw.set_quota("", Quota(gpus=1)),
+    "stop name": lambda pw: pw.stop(""),
+    "stop token": lambda pw: pw.stop(Allocation("web")),
+    "confirm container": lambda pw: pw.confirm(Allocation("web", token=1), container=""),
+    "run ready": lambda pw: pw.run(Claim("web"), ["true"], ready=""),
+    "claim worker": lambda pw: pw.allocate(Claim("web", worker="")),
+    "claim selector": lambda pw: pw.allocate(Claim("web", selector="")),
+    "claim slot": lambda pw: pw.ensure(Claim("web", slot="")),
+    "claim memory": lambda pw: pw.allocate(Claim("web", memory="")),
+    "ports range": lambda pw: pw.allocate(Claim("web", Ports(range=""))),
+    "gpus indexes": lambda pw: pw.allocate(Claim("web", gpus=Gpus(indexes=[]))),
+    "gpus models": lambda pw: pw.allocate(Claim("web", gpus=Gpus(models=""))),
+    "gpus min_memory": lambda pw: pw.allocate(Claim("web", gpus=Gpus(min_memory=""))),
+    "client token": lambda _: Client(token=""),
+    "client token_file": lambda _: Client(token_file=""),
+    "client ca": lambda _: Client(ca=""),
+    "client members_dir": lambda _: Client(members_dir=""),
+}
+
+
+@pytest.mark.parametrize("case", EMPTY_VALUES)
+def test_empty_value_is_refused(pw: Client, case: str) -> None:
+    with pytest.raises(ValueError, match=case.split()[1]):
+        EMPTY_VALUES[case](pw)
+
+
+def test_default_quota_has_its_own_method(node: Fake, pw: Client) -> None:
+    node.answers["Queue/SetQuota"].append((200, {"revision": "9"}))
+    pw.set_default_quota(Quota(gpus=4))
+    assert dict(node.requests)["Queue/SetQuota"] == {"owner": "", "quota": {"gpus": 4}}

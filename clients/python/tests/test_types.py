@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import inspect
+import pydoc
 import re
 import time
 from datetime import datetime, timezone
 
 import pytest
 
-from portwarden_client import AsyncClient, AsyncHeld, Claim, Client, Gpus, Held, Ports
+from portwarden_client import AsyncClient, AsyncHeld, Claim, Client, Gpus, Held, Lease, Ports
 from portwarden_client.types import Allocation, Gpu, HistoryFilter, memory_bytes
 
 
 @pytest.mark.parametrize(
     ("memory", "expected"),
-    [("8GiB", 8 << 30), ("24000MB", 24 * 10**9), ("1.5 gib", 3 << 29), (8 << 30, 8 << 30)],
+    [
+        ("8GiB", 8 << 30),
+        ("24000MB", 24 * 10**9),
+        ("1.5 gib", 3 << 29),
+        (8 << 30, 8 << 30),
+        ("8Gi", 8 << 30),
+    ],
 )
 def test_memory_has_units(memory: int | str, expected: int) -> None:
     assert memory_bytes(memory) == expected
@@ -24,6 +31,12 @@ def test_memory_has_units(memory: int | str, expected: int) -> None:
 @pytest.mark.parametrize("memory", [8, "8", "GiB", "8 apples", "", -1])
 def test_invalid_memory_is_refused(memory: int | str) -> None:
     with pytest.raises(ValueError, match="memory"):
+        memory_bytes(memory)
+
+
+@pytest.mark.parametrize(("memory", "advice"), [("8G", "8GiB"), ("512 m", "512 MB")])
+def test_ambiguous_unit_is_refused(memory: str, advice: str) -> None:
+    with pytest.raises(ValueError, match=f"ambiguous unit.*{advice}"):
         memory_bytes(memory)
 
 
@@ -121,3 +134,10 @@ def test_history_refuses_an_ambiguous_local_time() -> None:
                 assert HistoryFilter(since=since)._message()["sinceMs"] == "1761445800000"
     finally:
         time.tzset()
+
+
+@pytest.mark.parametrize("cls", [Claim, Ports, Gpus, Lease])
+def test_pydoc_explains_each_field(cls: type) -> None:
+    page = pydoc.plain(pydoc.render_doc(cls))
+    for name in inspect.get_annotations(cls):
+        assert re.search(rf"^ \|  {name}\n \|      \w", page, re.MULTILINE), name

@@ -10,6 +10,7 @@ needs only `reconcile`: see docs/guides/schedulers.md.
 from ._client import AsyncClient, Client, Held
 from ._discovery import discover
 from ._durations import Duration
+from ._field_docs import document_fields as _document_fields
 from ._holding.hold import AsyncHeld
 from ._holding.keeper import Lease
 from ._watching.follow import AsyncFollow, Follow
@@ -126,3 +127,7 @@ __all__ = [
     "WorkerUsage",
     "discover",
 ]
+
+for _name in __all__:
+    if isinstance(_export := globals()[_name], type):
+        _document_fields(_export)

@@ -20,7 +20,8 @@ from ._core import Core
 from ._durations import Duration
 from ._holding.hold import AsyncHeld
 from ._holding.keeper import Lease
-from ._transport.credentials import File, Sources
+from ._text import File
+from ._transport.credentials import Sources
 from ._transport.runtime import AsyncTransport, BlockingTransport, run
 from ._watching.follow import Follow
 from ._watching.watch import Watch
@@ -301,14 +302,18 @@ class Client:
         return run(self._core.get(name))
 
     def allocations(
-        self, *, worker: str = "", selector: str = "", name_prefix: str = ""
+        self,
+        *,
+        worker: str | None = None,
+        selector: str | None = None,
+        name_prefix: str | None = None,
     ) -> Listing[Allocation]:
         """Returns all allocations that match the filters, in order of name."""
         return run(
             self._core.allocations(worker=worker, selector=selector, name_prefix=name_prefix)
         )
 
-    def workers(self, *, selector: str = "") -> Listing[Worker]:
+    def workers(self, *, selector: str | None = None) -> Listing[Worker]:
         """Returns all workers whose labels match, in order of name."""
         return run(self._core.workers(selector=selector))
 
@@ -316,7 +321,7 @@ class Client:
         """Returns the feature level of the cluster, which an operator raises after an upgrade."""
         return run(self._core.feature_level())
 
-    def usage(self, *, selector: str = "") -> Listing[WorkerUsage]:
+    def usage(self, *, selector: str | None = None) -> Listing[WorkerUsage]:
         """Returns the reserved and the quarantined GPUs of all workers whose labels match."""
         return run(self._core.usage(selector=selector))
 
@@ -325,7 +330,11 @@ class Client:
         return run(self._core.explain(claims))
 
     def queue(
-        self, *, worker: str = "", selector: str = "", name_prefix: str = ""
+        self,
+        *,
+        worker: str | None = None,
+        selector: str | None = None,
+        name_prefix: str | None = None,
     ) -> Listing[WaitingRequest]:
         """Returns the waiting requests of which a claim matches the filters, by position."""
         return run(self._core.queue(worker=worker, selector=selector, name_prefix=name_prefix))
@@ -341,6 +350,10 @@ class Client:
     def set_quota(self, owner: str, quota: Quota) -> None:
         """Replaces a quota, or removes it with `Quota()`. A lower quota ends no allocation."""
         run(self._core.set_quota(owner, quota))
+
+    def set_default_quota(self, quota: Quota) -> None:
+        """Replaces the limits that apply where an owner has none of its own."""
+        run(self._core.set_default_quota(quota))
 
     def set_team(self, team: str, members: Sequence[str]) -> None:
         """Replaces the members of a team such as `@ml`, which share its quota and its turns."""
@@ -364,7 +377,7 @@ class Client:
         priority: int = 0,
         preemptible: bool = False,
         time: Duration | None = None,
-        ready: str = "",
+        ready: str | None = None,
         private: bool = False,
         flags: Sequence[str] = (),
         env: Mapping[str, str] | None = None,
@@ -395,15 +408,21 @@ class Client:
         self,
         from_revision: int = 0,
         *,
-        worker: str = "",
-        selector: str = "",
-        name_prefix: str = "",
+        worker: str | None = None,
+        selector: str | None = None,
+        name_prefix: str | None = None,
     ) -> Watch:
         """Returns every change from a revision on, in order and without gaps. 0: from now on."""
         filters = {"worker": worker, "selector": selector, "name_prefix": name_prefix}
         return Watch(self._core.watch(from_revision, **filters))
 
-    def follow(self, *, worker: str = "", selector: str = "", name_prefix: str = "") -> Follow:
+    def follow(
+        self,
+        *,
+        worker: str | None = None,
+        selector: str | None = None,
+        name_prefix: str | None = None,
+    ) -> Follow:
         """Returns the allocations that match the filters: at once, and again after each change."""
         return Follow(self._core.follow(worker=worker, selector=selector, name_prefix=name_prefix))
 

@@ -5,19 +5,15 @@ from __future__ import annotations
 import errno
 import os
 import socket
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from . import _config_file
 from ._members.endpoints import UNIX
-from ._transport.credentials import File, Sources
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
+from ._text import File
+from ._transport.credentials import Sources
 
 DEFAULT_ENDPOINT = "127.0.0.1:7601"
 SYSTEM_FILE = Path("/etc/portwarden/client.toml")
@@ -34,30 +30,23 @@ class Config:
 
 
 def load(given: Sources) -> Config:
-    """Reads the environment and `client.toml`. Raises `ValueError` if the file is invalid.
+    """Reads the environment and `client.toml`. Raises `ValueError` if either is invalid.
 
     The `given` credentials come first. The socket of `portwarden up` is preferred, unless the
     caller has its own settings for TLS.
     """
     path, table = _read_file()
 
-    def text(name: str) -> str:
-        value = table.get(name, "")
-        if not isinstance(value, str):
-            raise ValueError(f"cannot use {path}: {name} is {value!r}, and must be a string")
-        return value
-
     def file(name: str) -> Path | None:
-        return path.parent / text(name) if text(name) else None
-
-    endpoints = table.get("endpoints", [])
-    if not isinstance(endpoints, list) or not all(isinstance(one, str) for one in endpoints):
-        raise ValueError(f"cannot use {path}: endpoints must be a list of strings")
+        return path.parent / table[name] if name in table else None
 
     listed = [one.strip() for one in (_variable("endpoints") or "").split(",") if one.strip()]
+    if _variable("endpoints") and not listed:
+        raise ValueError("PORTWARDEN_ENDPOINTS has no endpoint: give it one, or unset it")
+
     variables = _sources(_variable)
     own = given.over(variables)
-    worker = _variable("worker") or text("worker")
+    worker = os.environ.get("PORTWARDEN_WORKER") or table.get("worker", "")
 
     # The local socket is the default, unless an argument or a variable implies a remote cluster.
     if not (listed or own.ca or given.cert or variables.cert):
@@ -74,7 +63,8 @@ def load(given: Sources) -> Config:
 
     if listed and listed[0].startswith(UNIX):
         return Config(listed, given.over(Sources(token_file=variables.token_file)), worker)
-    return Config(listed or endpoints or [DEFAULT_ENDPOINT], own.over(_sources(file)), worker)
+    endpoints = listed or table.get("endpoints", [DEFAULT_ENDPOINT])
+    return Config(endpoints, own.over(_sources(file)), worker)
 
 
 def _sources(file: Callable[[str], File | None]) -> Sources:
@@ -102,18 +92,20 @@ def _is_forged(path: Path) -> bool:
 
 
 def _variable(name: str) -> str | None:
-    return os.environ.get(f"PORTWARDEN_{name.upper()}") or None
+    """Refuses an empty value, because the default could be another cluster or identity."""
+    variable = f"PORTWARDEN_{name.upper()}"
+    value = os.environ.get(variable)
+    if value == "":
+        raise ValueError(f"{variable} is empty: give it a value, or unset it")
+    return value
 
 
 def _read_file() -> tuple[Path, dict[str, Any]]:
     """Returns the path and the content of the first `client.toml` that exists."""
     given = _variable("client_config")
     for path in [Path(given)] if given else _default_files():
-        try:
-            return path, tomllib.loads(path.read_text())
-        except (OSError, ValueError) as error:
-            if given or os.path.exists(path):
-                raise ValueError(f"cannot use {path}: {error}") from error
+        if given or os.path.exists(path):
+            return path, _config_file.read(path)
     return SYSTEM_FILE, {}
 
 

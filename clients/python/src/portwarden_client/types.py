@@ -13,6 +13,7 @@ from datetime import datetime, timedelta, timezone
 from types import UnionType
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
+from ._checks import check_type, refuse_empty
 from ._durations import Duration, to_seconds
 from ._liveness import Stat, local_handle
 
@@ -35,12 +36,6 @@ _MEMORY_MIN_BYTES = 1 << 20
 """A smaller number without a unit is refused: `memory=8` is probably a mistake for `8GiB`."""
 
 
-def check_type(parameter: str, value: object, expected: type, form: str) -> None:
-    """Refuses an argument of another type, with an error that shows the right form."""
-    if not isinstance(value, expected):
-        raise TypeError(f"{parameter}={value!r} must be {form}")
-
-
 def as_list(given: Any) -> list[Any]:
     """Accepts a single item in place of a list."""
     is_many = isinstance(given, Iterable) and not isinstance(given, (str, Mapping))
@@ -52,6 +47,13 @@ def memory_bytes(memory: int | str) -> int:
     match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?) *([KMGT]?I?)(B?)", str(memory).strip().upper())
     if match is None or match[2] == "I":
         raise ValueError(f"memory {memory!r} must be bytes, such as '8GiB' or '24000MB'")
+    # `8G` means 8 GiB to Slurm and Docker, and 8 GB to Kubernetes.
+    if len(match[2]) == 1 and not match[3]:
+        raise ValueError(
+            f"memory {memory!r} has an ambiguous unit: write '{match[0]}iB' for powers of 1024, "
+            f"or '{match[0]}B' for powers of 1000"
+        )
+
     size = int(float(match[1]) * _UNITS[match[2]])
     if size < _MEMORY_MIN_BYTES and not match[2] + match[3]:
         raise ValueError(f"memory {memory!r} would be {size} bytes: add a unit, such as '8GiB'")
@@ -65,15 +67,17 @@ class Ports:
     name: str = ""
     """A name for the ports, such as `http`, unique in the claim."""
     count: int = 1
+    """The number of ports."""
     band: bool = False
     """The ports must be adjacent."""
     number: int | None = None
     """Requests exactly this port. With `count`: the first of that many adjacent ports."""
-    range: str = ""
-    """The name of the range. Empty: the worker's first range."""
+    range: str | None = None
+    """The name of the range. None: the worker's first range."""
 
     def __post_init__(self) -> None:
         check_type("name", self.name, str, "a text; see also Ports(count=2) and Ports(number=8080)")
+        refuse_empty(range=self.range)
 
     def _message(self) -> dict[str, Any]:
         if self.number == 0:
@@ -85,7 +89,7 @@ class Ports:
             ports = {"specific": self.number}
         else:
             ports = {"contiguous" if self.band else "count": self.count}
-        return {"name": self.name, "range": self.range, **ports}
+        return {"name": self.name, "range": self.range or "", **ports}
 
 
 @dataclass(frozen=True)
@@ -93,18 +97,19 @@ class Gpus:
     """Requests a share of one or more GPUs of the worker."""
 
     count: int = 1
+    """The number of GPUs."""
     memory: int | str | Mapping[int, int | str] | None = None
     """Memory on each GPU, such as `8GiB`. Other instances can use the rest. None: whole GPUs.
 
     A mapping requests exactly these GPUs, each with its own amount: `{0: "8GiB", 1: "4GiB"}`. It
     replaces `count` and `indexes`.
     """
-    indexes: Sequence[int] = ()
+    indexes: Sequence[int] | None = None
     """Requests exactly these GPUs. It replaces `count`."""
     spread: bool = False
     """Prefers the GPUs with the most free memory, instead of those with the least."""
-    models: str | Sequence[str] = ()
-    """Accepts only these models: `["A100", "H100"]` or `"A100,H100"`. Empty: any model."""
+    models: str | Sequence[str] | None = None
+    """Accepts only these models: `["A100", "H100"]` or `"A100,H100"`. None: any model."""
     min_memory: int | str = 0
     """Accepts only GPUs with at least this much usable memory, such as `40GB`."""
     linked: bool = False
@@ -116,7 +121,8 @@ class Gpus:
             raise TypeError(f"indexes={self.indexes!r} must be a list of numbers, such as [0, 1]")
 
     def _message(self) -> dict[str, Any]:
-        named = list(self.memory if isinstance(self.memory, Mapping) else self.indexes)
+        refuse_empty(**vars(self))
+        named = list(self.memory if isinstance(self.memory, Mapping) else self.indexes or ())
         if self.indexes and sorted(self.indexes) != sorted(named):
             raise ValueError(f"Gpus.indexes {self.indexes} must be the keys of memory, {named}")
         if named and self.count not in (1, len(named)):
@@ -142,7 +148,11 @@ class Gpus:
 
 @dataclass(frozen=True)
 class Claim:
-    """The ports and GPUs that one instance requests, all on one worker."""
+    """The ports and GPUs that one instance requests, all on one worker.
+
+    An empty `worker`, `selector`, `slot` or `memory` raises `ValueError`, so that an unset variable
+    cannot remove a condition.
+    """
 
     name: str = ""
     """The name of the instance, unique in the cluster. It can be empty if there is a `slot`."""
@@ -152,9 +162,9 @@ class Claim:
     """A number of whole GPUs, or `Gpus`."""
     memory: int | str = 0
     """Host memory to reserve, such as `16GiB`."""
-    worker: str = ""
-    """The name of the worker. Empty: the cluster chooses one."""
-    selector: str = ""
+    worker: str | None = None
+    """The name of the worker. None: the cluster chooses one."""
+    selector: str | None = None
     """Limits the choice by the labels of the workers, such as `zone=a,gpu in (a100,h100)`."""
     spread: bool = False
     """Prefers the worker with the most free capacity, instead of the one with the least."""
@@ -165,6 +175,7 @@ class Claim:
     confirm_within: Duration | None = None
     """The time until the allocation ends without `confirm`. None: the default of the cluster."""
     labels: Mapping[str, str] = field(default_factory=dict)
+    """Labels by which selectors find the allocation, such as `{"app": "llm"}`."""
     uid: str = ""
     """Identifies one start of the instance. Empty: the client chooses a new one for each call."""
     program: str = ""
@@ -172,7 +183,7 @@ class Claim:
     adopt: int | Liveness | None = None
     """The instance that already uses the ports and GPUs: a pid on this machine, or a handle. The
     claim must name its worker, its ports and its GPUs. The allocation needs no `confirm`."""
-    slot: str = ""
+    slot: str | None = None
     """The slot that the instance fills, such as `qwen-3`: see `ensure`. Without `name` and `uid`,
     the client names each start after the slot, such as `qwen-3.9f41c2d7`."""
     distinct_worker: bool = False
@@ -189,6 +200,7 @@ class Claim:
     """With `adopt`: False hides a server that still loads, until `confirm(ready=True)`."""
 
     def __post_init__(self) -> None:
+        refuse_empty(worker=self.worker, selector=self.selector, slot=self.slot, memory=self.memory)
         check_type("selector", self.selector or "", str, 'a text, such as "zone=a"')
         check_type("lease", self.lease, int, "the id of a lease, such as lease.id")
         check_type("exclude", self.exclude, Mapping, 'a dict, such as {"gpu1": [], "gpu2": [0]}')
@@ -238,7 +250,7 @@ class Claim:
         if self.ready is not None and not self.adopt:
             raise ValueError("Claim.ready needs Claim.adopt; otherwise pass `ready` to `confirm`")
 
-        select = {"selector": self.selector, "policy": "SPREAD" if self.spread else "BINPACK"}
+        select = {"selector": self.selector or "", "policy": "SPREAD" if self.spread else "BINPACK"}
         exclude = [{"worker": name, "gpus": list(gpus)} for name, gpus in self.exclude.items()]
         return {
             "name": self.name,
@@ -888,13 +900,16 @@ class HistoryFilter:
     """The allocation existed at some moment from `since` to `until`. None is an open end, and a
     duration such as `"7d"` means that long ago."""
     until: datetime | timedelta | str | None = None
-    worker: str = ""
+    worker: str | None = None
     port: int = 0
     gpu: int | None = None
     """The index of a GPU."""
-    name: str = ""
-    owner: str = ""
-    selector: str = ""
+    name: str | None = None
+    owner: str | None = None
+    selector: str | None = None
+
+    def __post_init__(self) -> None:
+        refuse_empty(**vars(self))
 
     def _message(self) -> dict[str, Any]:
         message = dict(vars(self))

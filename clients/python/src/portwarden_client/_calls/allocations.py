@@ -8,11 +8,12 @@ from dataclasses import replace
 from typing import Any
 
 from .. import errors
+from .._checks import check_type, refuse_empty
 from .._durations import Duration, to_seconds
 from .._holding.keeper import E
 from .._liveness import Instance, local_handle
 from .._transport import call as calls
-from ..types import Allocation, Liveness, Stop, WaitingRequest, check_type, decode
+from ..types import Allocation, Liveness, Stop, WaitingRequest, decode
 from .reads import ReadCalls
 
 
@@ -56,6 +57,7 @@ class AllocationCalls(ReadCalls[E]):
         Raises `StaleToken` if the allocation has ended: then stop the instance. Raises
         `InvalidRequest` if the handle is from another machine or boot than the worker's agent.
         """
+        refuse_empty(container=container)
         if liveness and (pid is not None or container is not None):
             raise ValueError("pass only one of pid, container and liveness")
 
@@ -199,6 +201,9 @@ class AllocationCalls(ReadCalls[E]):
         if not isinstance(given, str):
             return _target(given)
 
+        if not given.strip():
+            raise ValueError(f"the name {given!r} is empty")
+
         names = [given]
         caller = await self.caller()
         if caller.startswith("unix:") and "/" not in given:
@@ -305,6 +310,9 @@ def _target(target: Allocation | WaitingRequest) -> dict[str, Any]:
     if isinstance(target, WaitingRequest):
         return {"name": target.names[0], "token": str(target.ticket)}
     check_type("allocation", target, Allocation, "an Allocation: pw.get(name) or held.allocation")
+    # `Stop` reads 0 as whichever allocation has the name.
+    if not target.token:
+        raise ValueError(f"allocation {target.name!r} has no fencing token: use pw.get(name)")
     return {"name": target.name, "token": str(target.token)}
 
 

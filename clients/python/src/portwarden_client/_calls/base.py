@@ -10,14 +10,16 @@ from collections.abc import Sequence
 from typing import Any, Generic, TypeVar
 
 from .. import _config
+from .._checks import refuse_empty
 from .._durations import Duration, to_seconds
 from .._holding.keeper import E, Keeper
 from .._liveness import Handles
 from .._members.endpoints import Endpoints, parse_endpoints
 from .._members.replaced import ReplacedClusters
 from .._members.saved_members import SavedMembers
+from .._text import File
 from .._transport.call import Caller
-from .._transport.credentials import Credentials, File, Sources
+from .._transport.credentials import Credentials, Sources
 from .._transport.runtime import BlockingTransport, Transport, run
 from .queue import Queue
 from .withdrawals import Withdrawals
@@ -45,6 +47,7 @@ class ClientState(Generic[E]):
         timeout: Duration,
         members_dir: File | None,
     ) -> None:
+        refuse_empty(members_dir=members_dir)
         self._given = endpoints, sources
         # The configured credentials belong to the configured cluster, so others never receive them.
         if endpoints is None:
@@ -54,7 +57,7 @@ class ClientState(Generic[E]):
         credentials = Credentials(sources)
         scheme, names = parse_endpoints(endpoints, credentials.need_tls)
         if scheme == "https":
-            credentials.context()  # reports invalid files now, and not in the first call
+            credentials.context()  # loading the CAs of the system would delay the first call
 
         saved = SavedMembers(members_dir, names) if members_dir is not None else None
         found = Endpoints(names, saved, ReplacedClusters(members_dir))

@@ -10,10 +10,11 @@ from typing import Any, TypeVar, overload
 
 from .. import _error_keys as keys
 from .. import errors
+from .._checks import check_type
 from .._durations import Duration, to_seconds
 from .._holding.keeper import E, Lease
 from .._transport import call as calls
-from ..types import Allocation, Claim, Explanation, as_list, check_type
+from ..types import Allocation, Claim, Explanation, as_list
 from .allocations import time_limit
 from .leases import LEASE_TTL, LeaseCalls
 from .queue import Forgotten

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from .._checks import check_type
 from .._holding.keeper import E
 from .._transport import call as calls
 from .._transport.call import Method
-from ..types import History, HistoryFilter, HistoryRecord, HistorySum, check_type
+from ..types import History, HistoryFilter, HistoryRecord, HistorySum
 from .base import ClientState
 
 T = TypeVar("T")

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from .._checks import check_type
 from .._holding.keeper import E
 from .._transport import call as calls
-from ..types import Listing, OwnerQuota, Quota, as_list, check_type
+from ..types import Listing, OwnerQuota, Quota, as_list
 from .reads import ReadCalls
 
 
@@ -22,9 +23,17 @@ class QuotaCalls(ReadCalls[E]):
     async def set_quota(self, owner: str, quota: Quota) -> None:
         """Replaces a quota, or removes it with `Quota()`. A lower quota ends no allocation.
 
-        `owner` is a user (`unix:alice`), a token or certificate (`token:ci`), a team (`@ml`), or
-        empty for the default quota.
+        `owner` is a user (`unix:alice`), a token or certificate (`token:ci`) or a team (`@ml`).
         """
+        if not owner:
+            raise ValueError(f"owner={owner!r} is empty: name one, or call set_default_quota")
+        await self._set_quota(owner, quota)
+
+    async def set_default_quota(self, quota: Quota) -> None:
+        """Replaces the limits that apply where an owner has none of its own."""
+        await self._set_quota("", quota)
+
+    async def _set_quota(self, owner: str, quota: Quota) -> None:
         check_type("quota", quota, Quota, "a Quota, such as Quota(gpus=4)")
         await self._caller.call(calls.QUOTA_SET, {"owner": owner, "quota": quota._message()})
 

@@ -8,10 +8,11 @@ from typing import Any, overload
 
 from .. import _error_keys as keys
 from .. import errors
+from .._checks import check_type
 from .._durations import Duration, to_seconds
 from .._holding.keeper import E
 from .._transport import call as calls
-from ..types import Allocation, Claim, Ensured, WaitingRequest, check_type
+from ..types import Allocation, Claim, Ensured, WaitingRequest
 from .allocations import time_limit
 from .grants import GrantCalls, check_claim
 
@@ -138,7 +139,7 @@ class ReplicaCalls(GrantCalls[E]):
                     rival = Claim(facts.get(keys.NAME, claim.name), uid=facts[keys.UID])
                     await self._queue.wait_for_rival(rival, until)
             except errors.RequestEnded:
-                if found := await self._find_occupant(claim.slot):
+                if claim.slot and (found := await self._find_occupant(claim.slot)):
                     return Ensured(found, False)
                 raise
 

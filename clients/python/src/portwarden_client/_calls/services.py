@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from .._checks import check_type
 from .._durations import Duration, to_seconds
 from .._holding.keeper import E
 from .._transport import call as calls
-from ..types import Claim, Service, check_type
+from ..types import Claim, Service
 from .base import ClientState
 from .grants import check_claim
 

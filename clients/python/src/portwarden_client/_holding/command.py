@@ -16,7 +16,7 @@ from typing import Any
 
 from .._transport.credentials import Sources
 from .._transport.runtime import Transport
-from ..types import Claim, Gpus, Ports, memory_bytes
+from ..types import Claim, Gpus, Ports, as_list, memory_bytes
 
 POLL_INTERVAL = 0.05
 PR_SET_PDEATHSIG = 1
@@ -106,12 +106,12 @@ def _port_flags(requests: Sequence[Ports]) -> list[str]:
 def _gpu_flags(gpus: Gpus) -> list[str]:
     if isinstance(gpus.memory, Mapping):
         raise _unsupported("a mapping in Gpus.memory")
-    indexes = ",".join(map(str, gpus.indexes))
+    indexes = ",".join(map(str, gpus.indexes or ()))
     return [
         f"--gpu={indexes}" if indexes else f"--gpus={gpus.count}",
         *flags(
             gpu_memory=gpus.memory is not None and f"{memory_bytes(gpus.memory)}B",
-            gpu_model=gpus.models if isinstance(gpus.models, str) else ",".join(gpus.models),
+            gpu_model=gpus.models and ",".join(as_list(gpus.models)),
             gpu_min_memory=_size(gpus.min_memory),
             gpu_linked=gpus.linked,
         ),

@@ -16,9 +16,11 @@ from .. import _config, errors
 from .._calls.allocations import time_limit
 from .._calls.grants import GrantCalls, check_claim
 from .._calls.leases import LEASE_TTL
+from .._checks import refuse_empty
 from .._durations import Duration, to_seconds
+from .._text import File
 from .._transport import call as calls
-from .._transport.credentials import File, Sources
+from .._transport.credentials import Sources
 from ..types import Allocation, Claim, Liveness, Stop
 from . import command as _command
 from .keeper import RENEWALS_PER_TTL, E, Lease, clock
@@ -121,7 +123,7 @@ class HoldCalls(GrantCalls[E]):
         priority: int = 0,
         preemptible: bool = False,
         time: Duration | None = None,
-        ready: str = "",
+        ready: str | None = None,
         private: bool = False,
         flags: Sequence[str] = (),
         env: Mapping[str, str] | None = None,
@@ -150,6 +152,7 @@ class HoldCalls(GrantCalls[E]):
         """
         if isinstance(argv, str):
             raise TypeError('argv must be a list; for a shell command, pass ["sh", "-c", command]')
+        refuse_empty(ready=ready)
         wait = to_seconds("wait", wait)
 
         command = [_command.find_binary(), "run", *_command.claim_flags(_on_own_worker(claim))]
@@ -373,4 +376,4 @@ def _on_own_worker(claim: Claim) -> Claim:
     check_claim(claim)
     if claim.worker or claim.selector or claim.spread:
         return claim
-    return replace(claim, worker=_config.load(Sources()).worker)
+    return replace(claim, worker=_config.load(Sources()).worker or None)

@@ -48,8 +48,12 @@ class Lease(Generic[E]):
     """A lease that the client keeps alive. Allocations on it end together with it."""
 
     id: int
+    """The number for `Claim.lease`, `take_over` and `wait_lease`."""
     lost: E
-    """An event that is set when the lease may have ended."""
+    """An event that is set when the lease may have ended. Its allocations may then have ended too.
+
+    It is a `threading.Event` with `Client`, and an `asyncio.Event` with `AsyncClient`.
+    """
 
     def __init__(self, id: int, ttl: float, sent_at: float, transport: Transport[E]) -> None:
         self.id = id

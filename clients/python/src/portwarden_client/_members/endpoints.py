@@ -10,10 +10,12 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import random
+import re
 import time
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
+from .._checks import hide_secrets
 from .affinity import Affinity
 from .replaced import ReplacedClusters
 from .saved_members import Members, SavedMembers
@@ -33,28 +35,32 @@ def parse_endpoints(endpoints: str | Sequence[str], need_tls: bool) -> tuple[str
     Credentials turn TLS on, whatever the schemes are.
     """
     items = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-    given = [item.strip() for item in items if item.strip()]
-    if any(endpoint.startswith(UNIX) for endpoint in given):
-        if len(given) != 1 or not given[0].startswith(f"{UNIX}/"):
-            raise ValueError(f"endpoints {given!r}: a socket must be unix:/PATH, without others")
-        return "unix", given
+    parsed = [parse_endpoint(item.strip()) for item in items if item.strip()]
+    schemes, names = {scheme for scheme, _ in parsed}, [name for _, name in parsed]
+    if "unix" in schemes:
+        if len(names) != 1:
+            raise ValueError(f"endpoints {names!r}: a socket cannot be used together with others")
+        return "unix", names
 
-    schemes, names = set(), []
-    for endpoint in given:
-        url = urlsplit(endpoint if "://" in endpoint else f"http://{endpoint}")
-        try:
-            is_valid = url.scheme in ("http", "https") and url.hostname and url.port
-        except ValueError:
-            is_valid = False
-        if not is_valid or url.path.strip("/") or url.query or "@" in url.netloc:
-            raise ValueError(f"endpoint {endpoint!r} must be host:port or http(s)://host:port")
-
-        schemes.add("https" if need_tls else url.scheme)
-        names.append(url.netloc)
-
-    if len(schemes) != 1:
+    if not names or (len(schemes) != 1 and not need_tls):
         raise ValueError("give at least one endpoint, and http or https for all of them")
-    return schemes.pop(), names
+    return "https" if need_tls else schemes.pop(), names
+
+
+def parse_endpoint(endpoint: str) -> tuple[str, str]:
+    """Returns `http`, `https` or `unix`, and the endpoint as `host:port` or `unix:PATH`."""
+    shown = hide_secrets(endpoint)
+    if endpoint.startswith(UNIX):
+        if not endpoint.startswith(f"{UNIX}/"):
+            raise ValueError(f"endpoint {shown!r} must have an absolute path after unix:")
+        return "unix", endpoint
+
+    with contextlib.suppress(ValueError):
+        url = urlsplit(endpoint if "://" in endpoint else f"http://{endpoint}")
+        is_plain = not url.path.strip("/") and not re.search(r"[\s@?#]", endpoint)
+        if url.scheme in ("http", "https") and url.hostname and url.port and is_plain:
+            return url.scheme, url.netloc
+    raise ValueError(f"endpoint {shown!r} must be host:port or http(s)://host:port")
 
 
 class Endpoints:

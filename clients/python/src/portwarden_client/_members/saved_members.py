@@ -16,6 +16,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from .._text import read_text
+
 log = logging.getLogger("portwarden_client")
 
 FILES_MAX = 100
@@ -38,10 +40,11 @@ class SavedMembers:
     def load(self) -> Members:
         """Returns no members if there is no usable file."""
         try:
-            configured, cluster_id, *endpoints = self.file.read_text().splitlines()
+            lines = filter(None, map(str.strip, read_text(self.file).splitlines()))
+            configured, cluster_id, *endpoints = lines
         except (OSError, ValueError):
             return Members()
-        is_usable = configured == self._configured and re.fullmatch("[!-~]+", cluster_id)
+        is_usable = configured == self._configured and re.fullmatch("[0-9A-Za-z-]+", cluster_id)
         return Members(cluster_id, endpoints) if is_usable else Members()
 
     def save(self, members: Members) -> None:
@@ -54,7 +57,7 @@ class SavedMembers:
             new.parent.mkdir(parents=True, exist_ok=True)
             if not self.file.exists():
                 self._remove_oldest()
-            new.write_text(text)
+            new.write_text(text, encoding="utf-8")
             new.replace(self.file)
         except OSError as error:
             log.debug("cannot save the members of the cluster: %s", error)
