@@ -171,8 +171,8 @@ class Deployment:
         self.is_integrated = is_integrated
 
         wait_for(lambda: "ready to accept" in self.gpu1.log("postgres"), "PostgreSQL listens")
-        server = START_SERVER.replace("$DATABASE_URL", DATABASE_URL)
-        self._start_gpustack(self.gpu1, f"{server} --bootstrap-password={PASSWORD}")
+        server = f"{START_SERVER} --bootstrap-password={PASSWORD}"
+        self._start_gpustack(self.gpu1, server, f"GPUSTACK_DATABASE_URL={DATABASE_URL}")
         login = {"username": "admin", "password": PASSWORD}
         wait_for(lambda: self.api.post(f"{SERVER}/auth/login", data=login).is_success, "the login")
         [self.cluster] = [one["id"] for one in self.call("GET", "/clusters")["items"]]
@@ -180,17 +180,17 @@ class Deployment:
 
     def start_worker(self) -> None:
         token = self.call("GET", f"/clusters/{self.cluster}/registration-token")["token"]
-        self._start_gpustack(self.gpu2, START_WORKER.replace("$TOKEN", token))
+        self._start_gpustack(self.gpu2, START_WORKER, f"GPUSTACK_TOKEN={token}")
         addresses = [(host.address, 10150) for host in self.hosts]
         wait_for(lambda: all(map(socket.create_connection, addresses)), "the workers listen")
         wait_for(lambda: len(self.call("GET", "/workers?state=ready")["items"]) == 2, "two workers")
 
-    def _start_gpustack(self, host: Host, command: str) -> None:
+    def _start_gpustack(self, host: Host, command: str, secret: str) -> None:
         if not self.is_integrated:
             # The integration would choose this range, which is that of portwarden.
             command = command.removeprefix("portwarden-") + " --service-port-range=20000-23999"
         flags = f"--config-file=gpustack.json --worker-ip={host.address}"
-        host.start("gpustack", f"env {VARIABLES} {SCRIPTS}/{command} {flags}")
+        host.start("gpustack", f"env {VARIABLES} {secret} {SCRIPTS}/{command} {flags}")
 
     def call(self, method: str, path: str, **fields: object) -> Any:
         response = self.api.request(method, path, json=fields or None)
