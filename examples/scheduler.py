@@ -21,7 +21,7 @@ def launch(grant: Allocation, command: list[str]) -> None:
 
 pw = Client()
 while True:
-    model = json.loads(Path(sys.argv[1]).read_text())  # or a row of your database
+    model = json.loads(Path(sys.argv[1]).read_bytes())  # or a row of your database
     try:
         service = pw.reconcile(
             model["name"],
