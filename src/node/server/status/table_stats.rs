@@ -5,6 +5,7 @@
 //! of workers. Concurrent callers share one result. For a large table, a result is valid for
 //! [`LARGE_TABLE_TTL`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -117,6 +118,8 @@ impl TableStats {
                 }
             }
 
+            let reserved: BTreeSet<_> =
+                state.reserved_gpus(&worker.name).map(|(index, _)| index).collect();
             for gpu in &worker.gpus {
                 stats.load.gpus += 1;
                 stats.gpu_bytes += gpu.capacity_bytes;
@@ -137,7 +140,7 @@ impl TableStats {
                     });
                 } else if gpu.is_idle()
                     && !worker.has_foreign_use(gpu)
-                    && !state.has_vacancy_on(&worker.name, gpu.index)
+                    && !reserved.contains(&gpu.index)
                 {
                     stats.load.free_gpus += 1;
                 }
@@ -392,6 +395,20 @@ mod tests {
         let token = state.allocation(&make::instance("web.a")).unwrap().token;
         done(&mut state, make::release("web.a", token));
         assert_eq!(TableStats::of(&state).load.free_gpus, 1);
+    }
+
+    #[test]
+    fn gpu_that_is_reserved_for_a_waiting_request_is_not_free() {
+        let mut state = State::default();
+        done(&mut state, make::register("w", make::spec(&[], &[80, 80])));
+        done(&mut state, make::allocate(&[make::claim("small", "w").gpus_alone(1)]));
+        assert_eq!(TableStats::of(&state).load.free_gpus, 1);
+
+        done(&mut state, make::grant_lease(60_000));
+        let waiting = make::waiting(portwarden_table::LeaseId(state.revision.0));
+        let waiting = portwarden_table::RequestOptions { priority: 1, ..waiting };
+        done(&mut state, make::submit(&[make::claim("large", "w").gpus_alone(2)], waiting));
+        assert_eq!(TableStats::of(&state).load, v1::Load { gpus: 2, free_gpus: 0, waiting: 1 });
     }
 
     #[test]
