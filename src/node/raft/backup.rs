@@ -36,16 +36,17 @@ use super::types::{NodeId, SnapshotMeta};
 /// The log index of a restored table. Only a quorum of the new cluster can commit a later entry.
 pub const RESTORED_INDEX: u64 = 1;
 
-/// Writes a backup of the table to `out`, with the membership of its cluster, and with these blocks
-/// of the history.
+/// Writes a backup of the table to `out`, with the membership of its cluster, these blocks of the
+/// history, and the Unix time.
 pub fn write_backup(
     table: &Table,
     history: impl Iterator<Item = io::Result<Vec<u8>>>,
+    now: table::Millis,
     out: &mut impl Write,
 ) -> io::Result<()> {
     let last_membership = table.membership.clone();
     let meta = SnapshotMeta { last_log_id: table.applied, last_membership };
-    storage::write_snapshot_with(out, &convert::head(&meta), &table.state, history)
+    storage::write_backup(out, &convert::head(&meta), &table.state, history, now)
 }
 
 /// The content of a backup. All checksums and invariants were checked.

@@ -13,6 +13,7 @@
 //! DATA_DIR/snapshots/   one file per snapshot; the newest two are kept   (`snapshot`)
 //! DATA_DIR/reserve      allocated space, freed when the disk is full     (`space`)
 //! DATA_DIR/bootstrap-secret  for the first access token, with TLS        (`bootstrap_secret`)
+//! DATA_DIR/backup-mount the mount point of the scheduled backups         (`backup_place`)
 //! DATA_DIR/replaced-ID/ the data from before a recovery in place         (`succession`)
 //! ```
 //!
@@ -49,6 +50,7 @@
     reason = "storage has threads of its own, and measures the real disk"
 )]
 
+mod backup_place;
 mod bootstrap_secret;
 mod chunks;
 pub mod codec;
@@ -75,16 +77,19 @@ mod sync;
 #[cfg(any(test, feature = "testing"))]
 mod testing;
 
+pub use backup_place::BackupPlace;
 pub use bootstrap_secret::{BOOTSTRAP_SECRET, bootstrap_secret};
 pub use dir::DataDir;
 pub use error::StoreError;
 pub use files::HISTORY_FILE;
 pub use log::{Done, ENTRY_MAX_BYTES, LogStore};
-pub use ownership::{Exposure, check_backup_dir, open_regular_file, secure_dir};
+pub use ownership::{Exposure, open_regular_file, secure_dir};
 pub use progress::Progress;
 pub use proposal::{Proposal, ProposedMember};
 pub use record::LogRecord;
-pub use snapshot::{Incoming, SnapshotFile, SnapshotStore, write_snapshot, write_snapshot_with};
+pub use snapshot::{
+    Incoming, SnapshotFile, SnapshotStore, is_snapshot, write_backup, write_snapshot,
+};
 pub use space::{Reserve, free_bytes};
 pub use staging::Staging;
 pub use succession::{replaced_dir, successor_dir};

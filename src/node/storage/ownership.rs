@@ -88,7 +88,7 @@ pub fn secure_dir(dir: &Path) -> Result<(), StoreError> {
 /// # Errors
 ///
 /// Fails if the path leads through a symbolic link of such an account, or if that is unknown.
-pub fn check_backup_dir(dir: &Path) -> io::Result<()> {
+pub(super) fn check_backup_dir(dir: &Path) -> io::Result<()> {
     Trusted::by_this_process()?.check_links(&std::path::absolute(dir)?)
 }
 
@@ -298,8 +298,8 @@ fn permissions(metadata: &Metadata) -> u32 {
     metadata.mode() & 0o7777
 }
 
-/// Returns false if that is unknown, which makes the check stricter.
-fn is_mount_point(dir: &Path) -> bool {
+/// Returns false if that is unknown, which makes the checks stricter.
+pub(super) fn is_mount_point(dir: &Path) -> bool {
     if let Ok(status) = statx(CWD, dir, AtFlags::empty(), StatxFlags::empty())
         && status.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT)
     {

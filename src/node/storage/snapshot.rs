@@ -4,7 +4,7 @@
 //! file    magic "PWSNAP", version u16, blocks
 //! block   kind u8, length u32, CRC-32 of kind and data, data          (numbers big-endian)
 //! kinds   1 head (SnapshotHead)   2 records of the table   3 end: number of blocks before it
-//!         4 records of the history, only in backups
+//!         4 records of the history, and then the time of the file; only in backups
 //! ```
 //!
 //! A snapshot is written to a temporary file, synced, renamed, and then the directory is synced. So
@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use portwarden_table::State;
+use portwarden_table::{Millis, State};
 use rustix::fs::{Advice, fadvise};
 use tempfile::{NamedTempFile, TempPath};
 
@@ -41,6 +41,12 @@ const HEAD: u8 = 1;
 const RECORDS: u8 = 2;
 const END: u8 = 3;
 const HISTORY: u8 = 4;
+/// The start of the block with the time of a backup, which follows as a little-endian `u64`.
+///
+/// Version 0.10.0 refuses a new kind of block, and must read these backups after a downgrade. So
+/// the block is also a valid `HistoryBatch`: it covers only revision 1, at which no allocation can
+/// have ended, and has the time in field 15, which that version skips.
+const TIME_PREFIX: &[u8] = b"\x08\x01\x10\x01\x79";
 /// Records are collected until a block has at least this size.
 const BLOCK_BYTES: usize = 64 << 10;
 /// Largest size of a block. The largest possible record has 17 MiB: a worker of which every port is
@@ -61,6 +67,7 @@ struct Inner {
     file: File,
     length_bytes: u64,
     history_bytes: u64,
+    written_at: Option<Millis>,
     path: PathBuf,
     /// Set for a received snapshot that is not installed yet. Dropping it deletes the file.
     temp: Mutex<Option<TempPath>>,
@@ -82,6 +89,12 @@ impl SnapshotFile {
         self.0.history_bytes
     }
 
+    /// The Unix time at which a backup was taken. Snapshots have none, and neither have the backups
+    /// of 0.10.0 and earlier.
+    pub fn written_at(&self) -> Option<Millis> {
+        self.0.written_at
+    }
+
     /// Calls `each` with each block of the history.
     ///
     /// # Errors
@@ -93,7 +106,7 @@ impl SnapshotFile {
         mut each: impl FnMut(&[u8]) -> io::Result<()>,
     ) -> Result<(), StoreError> {
         self.blocks(|kind, data| match kind {
-            HISTORY => {
+            HISTORY if decode_time(data).is_none() => {
                 each(data).map_err(StoreError::io(&self.0.path, "cannot restore its history"))
             }
             _ => Ok(()),
@@ -201,11 +214,14 @@ impl SnapshotFile {
         let file = File::open(path).map_err(StoreError::io(path, "cannot be opened"))?;
         let length_bytes = file.metadata().map_err(StoreError::io(path, "cannot be read"))?.len();
 
-        let (mut head, mut history_bytes) = (None, 0);
+        let (mut head, mut history_bytes, mut written_at) = (None, 0, None);
         read_blocks(path, &file, |kind, data| {
             match kind {
                 HEAD => head = Some(codec::decode_head(data).map_err(StoreError::codec(path))?),
-                HISTORY => history_bytes += data.len() as u64,
+                HISTORY => match decode_time(data) {
+                    Some(time) => written_at = Some(time),
+                    None => history_bytes += data.len() as u64,
+                },
                 _ => {}
             }
             Ok(())
@@ -220,11 +236,28 @@ impl SnapshotFile {
             file,
             length_bytes,
             history_bytes,
+            written_at,
             path,
             temp,
             verified,
         })))
     }
+}
+
+fn decode_time(block: &[u8]) -> Option<Millis> {
+    let bytes = block.strip_prefix(TIME_PREFIX)?.try_into().ok()?;
+    Some(Millis(u64::from_le_bytes(bytes)))
+}
+
+/// Returns whether a file begins like a snapshot or a backup, of any version.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read.
+pub fn is_snapshot(path: &Path) -> io::Result<bool> {
+    let mut start = Vec::new();
+    File::open(path)?.take(MAGIC.len() as u64).read_to_end(&mut start)?;
+    Ok(start == MAGIC)
 }
 
 /// Reads a file from its start. It does not use the cursor of the file, because other readers share
@@ -360,12 +393,23 @@ pub fn write_snapshot(out: &mut impl Write, head: &SnapshotHead, state: &State) 
     write_snapshot_with(out, head, state, std::iter::empty())
 }
 
-/// Like [`write_snapshot`], with blocks of the history after the table.
+/// Like [`write_snapshot`], with blocks of the history and the Unix time after the table.
 ///
 /// # Errors
 ///
 /// The errors of [`write_snapshot`], and the first error of `history`.
-pub fn write_snapshot_with(
+pub fn write_backup(
+    out: &mut impl Write,
+    head: &SnapshotHead,
+    state: &State,
+    history: impl Iterator<Item = io::Result<Vec<u8>>>,
+    now: Millis,
+) -> io::Result<()> {
+    let time = [TIME_PREFIX, &now.0.to_le_bytes()].concat();
+    write_snapshot_with(out, head, state, history.chain([Ok(time)]))
+}
+
+fn write_snapshot_with(
     out: &mut impl Write,
     head: &SnapshotHead,
     state: &State,

@@ -1,4 +1,4 @@
-//! Finds and reads the backup for a restore.
+//! Finds and reads the backup for a restore, and checks the place for a new one.
 //!
 //! Several clusters can write into one `--backup-dir`: a recovered one and its predecessor, or one
 //! that was started by mistake. The newest file may then be the wrong one, so the operator must
@@ -11,8 +11,9 @@ use std::{fmt, fs, io};
 use itertools::Itertools as _;
 use portwarden_raft::Backup;
 use portwarden_server::{backups, wall_clock};
-use portwarden_storage::{SnapshotFile, StoreError};
+use portwarden_storage::{SnapshotFile, StoreError, is_snapshot};
 use portwarden_table::Millis;
+use portwarden_util::check_replaceable;
 use serde::Serialize;
 
 use crate::error::{conflict, usage};
@@ -20,37 +21,61 @@ use crate::error::{conflict, usage};
 /// A file in a `--backup-dir`, and the JSON of `snapshot inspect DIR`.
 #[derive(Debug, Serialize, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ScheduledBackup {
+    /// The time that the backup records, or else the modification time of the file.
     pub written_at_ms: u64,
     pub file: PathBuf,
     pub bytes: u64,
 }
 
 impl ScheduledBackup {
-    /// Lists the backups in a directory, the oldest first. It does not read them. It is an error if
-    /// there are none.
+    /// Lists the backups in a directory, the oldest first, including damaged ones. It is an error
+    /// if there are none.
     pub fn list(dir: &Path) -> anyhow::Result<Vec<ScheduledBackup>> {
-        let cannot_list = |error: io::Error| usage(format!("{}: {error}", dir.display()));
         let mut found = Vec::new();
-        for entry in dir.read_dir().map_err(cannot_list)? {
-            let file = entry.map_err(cannot_list)?.path();
-            if !file.to_string_lossy().ends_with(backups::SUFFIX) {
-                continue;
-            }
-
+        for file in files_in(dir)? {
+            let cannot_list = |error: io::Error| usage(format!("{}: {error}", file.display()));
             let metadata = file.metadata().map_err(cannot_list)?;
-            let written_at_ms = written_at_ms(&metadata).map_err(cannot_list)?;
+            let modified_at_ms = modified_at_ms(&metadata).map_err(cannot_list)?;
+            let written_at_ms = written_at_ms(&file).unwrap_or(modified_at_ms);
             found.push(ScheduledBackup { written_at_ms, file, bytes: metadata.len() });
-        }
-
-        if found.is_empty() {
-            return Err(usage(format!(
-                "{} has no scheduled backups: pass a file, or the --backup-dir of a node",
-                dir.display()
-            )));
         }
         found.sort();
         Ok(found)
     }
+}
+
+/// Returns the paths of the backups in a directory. It is an error if there are none.
+fn files_in(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let cannot_list = |error: io::Error| usage(format!("{}: {error}", dir.display()));
+    let entries = dir.read_dir().map_err(cannot_list)?;
+    let mut files: Vec<_> =
+        entries.map_ok(|entry| entry.path()).try_collect().map_err(cannot_list)?;
+    files.retain(|file| file.to_string_lossy().ends_with(backups::SUFFIX));
+
+    if files.is_empty() {
+        return Err(usage(format!(
+            "{} has no scheduled backups: pass a file, or the --backup-dir of a node",
+            dir.display()
+        )));
+    }
+    Ok(files)
+}
+
+/// Returns the Unix time that a backup records. `None` if it has none, or cannot be read.
+pub fn written_at_ms(file: &Path) -> Option<u64> {
+    Some(SnapshotFile::read(file).ok()?.written_at()?.0)
+}
+
+/// Fails unless a new backup may replace `file`: it must be missing, empty, or an earlier backup.
+pub fn check_destination(file: &Path) -> anyhow::Result<()> {
+    let cannot = |error: io::Error| usage(format!("{}: {error}", file.display()));
+    check_replaceable(file).map_err(cannot)?;
+    let has_content = file.metadata().is_ok_and(|file| file.len() > 0);
+    if has_content && !is_snapshot(file).map_err(cannot)? {
+        let file = file.display();
+        return Err(conflict(format!("{file} exists and is no backup; choose another name")));
+    }
+    Ok(())
 }
 
 /// The facts by which an operator recognises a backup.
@@ -60,8 +85,10 @@ pub struct BackupOrigin {
     pub cluster_id: String,
     /// The peer addresses of the members.
     pub members: Vec<String>,
-    /// The modification time of the file. A backup itself records no time.
+    /// The time that the backup records, or else the modification time of the file.
     pub written_at_ms: u64,
+    #[serde(skip)]
+    records_time: bool,
     #[serde(skip)]
     log_index: u64,
 }
@@ -70,11 +97,13 @@ impl BackupOrigin {
     pub(crate) fn of(backup: &SnapshotFile) -> io::Result<BackupOrigin> {
         let head = backup.head();
         let members = || head.membership.nodes.values();
+        let modified_at_ms = modified_at_ms(&backup.path().metadata()?)?;
         Ok(BackupOrigin {
             file: backup.path().into(),
             cluster_id: members().next().map(|node| node.cluster_id.clone()).unwrap_or_default(),
             members: members().map(|node| node.peer.clone()).collect(),
-            written_at_ms: written_at_ms(&backup.path().metadata()?)?,
+            written_at_ms: backup.written_at().map_or(modified_at_ms, |time| time.0),
+            records_time: backup.written_at().is_some(),
             log_index: head.last.map_or(0, |last| last.index),
         })
     }
@@ -83,9 +112,10 @@ impl BackupOrigin {
 impl fmt::Display for BackupOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let age = Duration::from_secs(wall_clock().0.saturating_sub(self.written_at_ms) / 1000);
+        let event = if self.records_time { "written" } else { "written or copied" };
         write!(
             f,
-            "{} (cluster {}, written {} ago, with members at {})",
+            "{} (cluster {}, {event} {} ago, with members at {})",
             self.file.display(),
             self.cluster_id,
             Millis::from(age),
@@ -103,7 +133,7 @@ pub fn read_backup(path: &Path) -> anyhow::Result<Backup> {
 /// Fails unless all backups in the directory are certainly from one cluster.
 fn find_newest(dir: &Path) -> anyhow::Result<PathBuf> {
     let mut origins = Vec::new();
-    for ScheduledBackup { file, .. } in ScheduledBackup::list(dir)? {
+    for file in files_in(dir)? {
         let backup = SnapshotFile::read(&file).map_err(|error| {
             let why = match error {
                 StoreError::Damaged { what, .. } => {
@@ -130,7 +160,34 @@ fn find_newest(dir: &Path) -> anyhow::Result<PathBuf> {
     }
 }
 
-fn written_at_ms(metadata: &fs::Metadata) -> io::Result<u64> {
+fn modified_at_ms(metadata: &fs::Metadata) -> io::Result<u64> {
     let written_at = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
     Ok(u64::try_from(written_at.as_millis()).unwrap_or(u64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use portwarden_storage::codec::SnapshotHead;
+    use portwarden_storage::{write_backup, write_snapshot};
+    use portwarden_table::State;
+
+    use super::*;
+
+    #[test]
+    fn copy_of_a_backup_has_the_time_of_the_backup() {
+        let dir = tempfile::tempdir().unwrap();
+        let [new, old] = ["new.backup", "old.backup"].map(|name| dir.path().join(name));
+        let (head, state) = (SnapshotHead::default(), State::default());
+        let time = Millis(wall_clock().0 - 3 * 3_600_000);
+        let create = |file| fs::File::create(file).unwrap();
+        write_backup(&mut create(&new), &head, &state, std::iter::empty(), time).unwrap();
+        write_snapshot(&mut create(&old), &head, &state).unwrap();
+
+        let read = |file| read_backup(file).unwrap().file;
+        let origin = |file| BackupOrigin::of(&read(file)).unwrap().to_string();
+        assert!(origin(&new).contains("written 3h"), "{}", origin(&new));
+        assert!(origin(&old).contains("written or copied"), "{}", origin(&old));
+        assert_eq!(ScheduledBackup::list(dir.path()).unwrap()[0].written_at_ms, time.0);
+        assert_eq!(read(&new).history_bytes(), 0);
+    }
 }

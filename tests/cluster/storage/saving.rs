@@ -1,4 +1,4 @@
-//! A backup is stored, or its failure is reported. No command replaces anything but a regular file.
+//! A backup is stored, or its failure is reported. It replaces nothing but an earlier backup.
 
 use std::io::{self, Read as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use portwarden_runner::spawned::Spawned;
 use portwarden_runner::wait::wait_for;
 
 #[test]
-fn only_a_regular_file_is_replaced() {
+fn only_an_earlier_backup_is_replaced() {
     let cluster = Cluster::start(1);
     let [file, link, pipe] = ["file", "ca.crt", "pipe"].map(|name| cluster.dir().join(name));
     fs::write(&file, "precious").unwrap();
@@ -22,13 +22,21 @@ fn only_a_regular_file_is_replaced() {
     for path in [&link, &pipe, cluster.dir()] {
         cluster.cli(&["snapshot", "save", &path_text(path)]).refused(2, "must be a regular file");
     }
+    cluster.cli(&["snapshot", "save", &path_text(&file)]).refused(4, "exists and is no backup");
     cluster.line("snapshot save -").refused(2, "cannot go to stdout");
     let create_ca = format!("certs init --force --dir {}", cluster.dir().display());
     cluster.line(&create_ca).refused(2, "must be a regular file");
 
     assert!(link.is_symlink() && pipe.metadata().unwrap().file_type().is_fifo());
     assert_eq!(fs::read_to_string(&file).unwrap(), "precious");
-    cluster.cli(&["snapshot", "save", &path_text(&file)]).ok();
+
+    // The first backup replaces an empty file, such as `mktemp` creates.
+    fs::write(&file, "").unwrap();
+    let [first, second] = [(); 2].map(|()| {
+        let saved = cluster.cli(&["snapshot", "save", &path_text(&file), "-o", "json"]).ok();
+        saved["written_at_ms"].as_u64().unwrap()
+    });
+    assert!(first <= second);
 }
 
 /// Starts a proxy that closes each connection after this many bytes from the node. Returns its

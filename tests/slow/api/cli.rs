@@ -83,6 +83,10 @@ fn json_output_has_the_documented_shapes() {
                 "term": "number", "feature_level": "number", "workers": "number",
                 "allocations": "number", "node": "number", "sizing": "map?",
                 "services": "object?",
+                "backups": [{
+                    "member": "number", "dir": "string", "mount_point": "string",
+                    "on_data_disk": "bool",
+                }],
                 "load": {"gpus": "number", "free_gpus": "number", "waiting": "number"},
             }),
         ),

@@ -208,7 +208,8 @@ fn restore_does_not_choose_between_the_backups_of_two_clusters() {
         .sh("root", &format!("rm /mnt/backups/*{mistake}*; touch -d -3hours /mnt/backups/*"))
         .ok();
     let restored = try_run(&machine, restore);
-    restored.refused(0, &format!("cluster {own}, written 3h"));
+    restored.refused(0, &format!("cluster {own}, written "));
+    assert!(!restored.stderr().contains("written 3h"), "the time of the file does not count");
 }
 
 #[test]

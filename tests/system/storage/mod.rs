@@ -1,5 +1,6 @@
 //! Disks, damaged files, backups and restores.
 
+mod backup_mounts;
 mod durability;
 mod replacement;
 mod restore;

@@ -18,7 +18,7 @@ use crate::leader::timers::Expirer;
 use crate::membership::Membership;
 use crate::membership::probe::Prober;
 use crate::replica::Replica;
-use crate::requests::backups::{BackupFailure, BackupStreams};
+use crate::requests::backups::{BackupStatus, BackupStreams};
 use crate::requests::disk_space::Space;
 use crate::requests::forward::ForwardedCalls;
 use crate::requests::grant_gate::GrantGate;
@@ -144,7 +144,7 @@ impl Parts {
             digests: observers.digests.clone(),
             predecessors: predecessors.clone(),
             processor: processor.clone(),
-            backup_failure: BackupFailure::default(),
+            backups: BackupStatus::default(),
             tls: tls.clone(),
         });
         let status = StatusReporter {

@@ -87,8 +87,8 @@ pub(super) fn spawn_optional(parts: &Parts) {
         spawn_critical("the copier of the history", copy_missing(history.clone(), replica.clone()));
     }
     if let Some(plan) = config.backups.clone() {
-        let failure = parts.own_state.backup_failure.clone();
-        spawn_critical("the backups", backups::run(replica.clone(), plan, failure));
+        let (data_dir, status) = (config.data_dir.clone(), parts.own_state.backups.clone());
+        spawn_critical("the backups", backups::run(replica.clone(), plan, data_dir, status));
     }
     if upkeep.low_space_bytes > 0 {
         spawn_critical("the disk space check", disk_check::run(replica.clone(), space.clone()));

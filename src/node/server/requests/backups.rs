@@ -6,8 +6,13 @@
 //! A scheduled backup is written under a temporary name, and renamed once it is complete and on
 //! disk. Only then are the oldest backups deleted. If the table has not changed since the last
 //! backup, none is written.
+//!
+//! Each node writes its own backups, also at each start, and several nodes can share a directory.
+//! So an interval can have several backups, of which all but the newest are deleted first.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +20,9 @@ use std::time::Duration;
 use fail::fail_point;
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
-use portwarden_raft::{self as raft, Table};
-use portwarden_storage::check_backup_dir;
+use portwarden_proto::v1;
+use portwarden_raft::{self as raft, NodeId, Table};
+use portwarden_storage::BackupPlace;
 use portwarden_table::Revision;
 use tempfile::NamedTempFile;
 use tokio::runtime::Handle;
@@ -29,6 +35,7 @@ use crate::common::config::BackupPlan;
 use crate::common::outcome::{CallError, RETRY_AFTER};
 use crate::common::problem::Problem;
 use crate::common::ticks::ticks;
+use crate::common::wall_clock::wall_clock;
 use crate::history::History;
 use crate::replica::Replica;
 
@@ -98,7 +105,7 @@ impl BackupStreams {
         };
 
         let table = self.replica.table();
-        let written = table.clone();
+        let (written, now) = (table.clone(), wall_clock());
         let source = self.history.clone();
         let (out, pieces) = mpsc::channel(CHUNKS_AHEAD);
         let broken = out.clone();
@@ -107,7 +114,7 @@ impl BackupStreams {
             fail_point!("backup-write");
             let mut writer = ChunkWriter { piece: Vec::new(), out };
             let batches = history.into_iter().flat_map(|last| source.batches(last));
-            raft::write_backup(&written, batches, &mut writer).and_then(|()| writer.flush())
+            raft::write_backup(&written, batches, now, &mut writer).and_then(|()| writer.flush())
         });
 
         // A write error must reach the reader. A stream that simply ended would look like a
@@ -124,6 +131,8 @@ impl BackupStreams {
 
 /// How often a starting node checks whether it can write its first backup.
 const START_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a node checks the directory and its mount, even if no backup is due.
+const PLACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The longest time until a failed backup is repeated, so that `status` soon shows a repair.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// After this time, `status` reports a directory that does not respond.
@@ -133,12 +142,12 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
 const PREFIX: &str = "portwarden-";
 /// The end of the file name of a scheduled backup.
 pub const SUFFIX: &str = ".backup";
+/// The width of the revision in a file name.
+const REVISION_DIGITS: usize = 20;
 
 /// Creates the empty file for a backup. The directory may belong to another account, so a backup
 /// only creates and renames files, which follows no link in it.
 fn create_file(dir: &Path) -> io::Result<NamedTempFile> {
-    check_backup_dir(dir)?;
-    std::fs::create_dir_all(dir)?;
     tempfile::Builder::new().prefix(".part-").tempfile_in(dir)
 }
 
@@ -151,28 +160,42 @@ fn write_one(
 ) -> io::Result<PathBuf> {
     {
         let mut out = io::BufWriter::with_capacity(CHUNK_BYTES, temp.as_file_mut());
-        raft::write_backup(table, std::iter::empty(), &mut out)?;
+        raft::write_backup(table, std::iter::empty(), wall_clock(), &mut out)?;
         out.flush()?;
     }
     temp.as_file().sync_all()?;
     // The file names sort in the order of the revisions.
-    let name = format!("{PREFIX}{cluster}-{:020}{SUFFIX}", table.state.revision.0);
+    let name = format!("{PREFIX}{cluster}-{:0REVISION_DIGITS$}{SUFFIX}", table.state.revision.0);
     let path = dir.join(name);
     temp.persist(&path).map_err(|error| error.error)?;
     std::fs::File::open(dir)?.sync_all()?;
     Ok(path)
 }
 
-/// Deletes the oldest backups of this cluster, and keeps the newest `keep`. Other files are not
-/// touched.
-fn retain(dir: &Path, cluster: &str, keep: usize) -> io::Result<()> {
+/// Deletes all but `keep` scheduled backups of this cluster. Other files are not touched.
+///
+/// The newest backup of each interval has precedence. With hourly backups from 9:40, 10:20, 10:40
+/// and 11:00, and `keep` = 3, the one from 10:20 is deleted.
+fn retain(BackupPlan { dir, every, keep }: &BackupPlan, cluster: &str) -> io::Result<()> {
     let prefix = format!("{PREFIX}{cluster}-");
-    let mut names: Vec<_> = std::fs::read_dir(dir)?
-        .filter_map(|item| item.ok()?.file_name().into_string().ok())
-        .filter(|name| name.starts_with(&prefix) && name.ends_with(SUFFIX))
-        .collect();
-    names.sort();
-    for name in names.iter().take(names.len().saturating_sub(keep)) {
+    let is_scheduled = |name: &str| {
+        let revision = name.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(SUFFIX));
+        revision.is_some_and(|text| text.len() == REVISION_DIGITS && text.parse::<u64>().is_ok())
+    };
+    // The times of the files come from one clock, even if several nodes have written them.
+    let with_interval = |item: std::fs::DirEntry| {
+        let name = item.file_name().into_string().ok().filter(|name| is_scheduled(name))?;
+        let file = item.metadata().ok().filter(std::fs::Metadata::is_file)?;
+        let time = Duration::new(file.mtime().try_into().ok()?, file.mtime_nsec().try_into().ok()?);
+        Some((name, time.as_nanos() / every.as_nanos()))
+    };
+    let mut backups: Vec<_> = std::fs::read_dir(dir)?.flatten().filter_map(with_interval).collect();
+    backups.sort();
+
+    let mut intervals = BTreeSet::new();
+    let (newest, others): (Vec<_>, Vec<_>) =
+        backups.into_iter().rev().partition(|(_, interval)| intervals.insert(*interval));
+    for (name, _) in newest.iter().chain(&others).skip(*keep) {
         match std::fs::remove_file(dir.join(name)) {
             // Several nodes can share the directory.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -182,32 +205,60 @@ fn retain(dir: &Path, cluster: &str, keep: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// The failure of the last scheduled backup, until one succeeds. Clones share it.
+/// The state of the scheduled backups, for `status`. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct BackupFailure(Arc<Mutex<Option<Problem>>>);
+pub(crate) struct BackupStatus(Arc<Mutex<Findings>>);
 
-impl BackupFailure {
+#[derive(Default)]
+struct Findings {
+    /// The result of the last check of the directory, if that has succeeded.
+    place: Option<BackupPlace>,
+    /// The last failure, until a backup succeeds.
+    problem: Option<Problem>,
+}
+
+impl BackupStatus {
     pub fn problem(&self) -> Option<Problem> {
-        self.0.lock().clone()
+        self.0.lock().problem.clone()
+    }
+
+    pub fn place(&self, member: NodeId) -> Option<v1::BackupPlace> {
+        self.0.lock().place.as_ref().map(|place| v1::BackupPlace {
+            member,
+            dir: place.dir.display().to_string(),
+            mount_point: place.mount_point.display().to_string(),
+            on_data_disk: place.is_on_data_disk,
+        })
+    }
+
+    /// Describes a directory that the operator has chosen, and may believe to be on another disk.
+    pub fn note(&self, member: NodeId) -> Option<String> {
+        let place = self.0.lock().place.clone()?;
+        (place.is_on_data_disk && !place.is_in_data_dir).then(|| {
+            format!(
+                "member {member} writes its backups to {}, on the same file system as its data",
+                place.dir.display()
+            )
+        })
     }
 }
 
 /// Writes one scheduled backup, and deletes the oldest ones.
 async fn save(
-    BackupPlan { dir, keep, .. }: BackupPlan,
+    plan: BackupPlan,
     table: Arc<Table>,
     cluster: String,
     report_hang: &impl Fn(String),
 ) -> io::Result<PathBuf> {
     let create = {
-        let dir = dir.clone();
+        let dir = plan.dir.clone();
         move || create_file(&dir)
     };
     let temp = run_blocking(create, DIRECTORY_TIMEOUT, report_hang).await?;
 
     let write = move || {
-        let path = write_one(temp, &dir, &table, &cluster)?;
-        retain(&dir, &cluster, keep)?;
+        let path = write_one(temp, &plan.dir, &table, &cluster)?;
+        retain(&plan, &cluster)?;
         Ok(path)
     };
     run_blocking(write, WRITE_TIMEOUT, report_hang).await
@@ -230,18 +281,48 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 /// Writes scheduled backups while Raft runs.
-pub(crate) async fn run(replica: Arc<Replica>, plan: BackupPlan, failure: BackupFailure) {
+pub(crate) async fn run(
+    replica: Arc<Replica>,
+    plan: BackupPlan,
+    data_dir: PathBuf,
+    status: BackupStatus,
+) {
     let id = replica.id().to_string();
     let report_failure = |why: String| {
-        error!(dir = %plan.dir.display(), error = %why, "cannot write a backup");
         let (member, dir) = (replica.id(), plan.dir.clone());
-        *failure.0.lock() = Some(Problem::BackupFails { member, dir, why });
+        let problem = Some(Problem::BackupFails { member, dir, why: why.clone() });
+        if std::mem::replace(&mut status.0.lock().problem, problem.clone()) != problem {
+            error!(dir = %plan.dir.display(), error = %why, "cannot write a backup");
+        }
+    };
+    let report_lost_place = |why: String| {
+        status.0.lock().place = None;
+        report_failure(why);
     };
     let mut every = ticks(plan.every);
     let mut last: Option<Revision> = None;
 
     while replica.runs() {
-        every.tick().await;
+        let is_due = timeout(PLACE_CHECK_INTERVAL, every.tick()).await.is_ok();
+
+        let (dir, data_dir) = (plan.dir.clone(), data_dir.clone());
+        let prepare = move || BackupPlace::prepare(&dir, &data_dir);
+        let place = match run_blocking(prepare, DIRECTORY_TIMEOUT, &report_lost_place).await {
+            Ok(place) => Some(place),
+            Err(error) => {
+                report_lost_place(error.to_string());
+                counter!("portwarden_backups_total", "result" => "failed").increment(1);
+                continue;
+            }
+        };
+
+        // A place that is new, or is back, gets a backup at once.
+        if std::mem::replace(&mut status.0.lock().place, place.clone()) != place {
+            last = None;
+        } else if !is_due {
+            continue;
+        }
+
         let table: Arc<Table> = replica.table();
         // A starting node may still have an empty or outdated table. It checks again soon, because
         // the regular interval would delay its first backup by a whole period.
@@ -261,7 +342,7 @@ pub(crate) async fn run(replica: Arc<Replica>, plan: BackupPlan, failure: Backup
                 info!(path = %path.display(), %revision, "wrote a backup");
                 gauge!("portwarden_backup_revision", "node" => id.clone()).set(revision.0 as f64);
                 last = Some(revision);
-                *failure.0.lock() = None;
+                status.0.lock().problem = None;
                 "ok"
             }
             Err(error) => {
@@ -302,20 +383,43 @@ mod tests {
         assert_eq!(writing.await.unwrap(), io::ErrorKind::TimedOut);
     }
 
+    fn hourly(dir: &Path, keep: usize) -> BackupPlan {
+        BackupPlan { dir: dir.into(), every: Duration::from_hours(1), keep }
+    }
+
+    #[test]
+    fn backups_of_several_nodes_and_restarts_cover_as_many_intervals_as_are_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |minute: u64| dir.path().join(format!("portwarden-c-{minute:020}.backup"));
+        // Three nodes write a backup each hour, and one of them restarts in each minute of hour 28.
+        let minutes = (0..30 * 60).filter(|minute| minute % 20 == 10 || minute / 60 == 28);
+        for minute in minutes {
+            let time = std::time::UNIX_EPOCH + Duration::from_mins(minute);
+            std::fs::File::create(file(minute)).unwrap().set_modified(time).unwrap();
+            retain(&hourly(dir.path(), 24), "c").unwrap();
+        }
+
+        let kept = (0..30 * 60).filter(|minute| file(*minute).exists());
+        assert_eq!(kept.map(|minute| minute / 60).collect::<Vec<_>>(), Vec::from_iter(6..30));
+        assert!(file(29 * 60 + 50).exists());
+    }
+
     #[test]
     fn only_old_backups_of_this_cluster_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let mut table = Table::default();
         std::fs::write(dir.path().join("portwarden-other-00000000000000000001.backup"), "")
             .unwrap();
-        std::fs::write(dir.path().join("notes"), "").unwrap();
+        for name in ["notes", "portwarden-c-0-before-upgrade.backup", "portwarden-c-1.backup"] {
+            std::fs::write(dir.path().join(name), "").unwrap();
+        }
         for revision in 1..=4 {
             table.state = portwarden_table::make::empty_at(revision);
             let temp = create_file(dir.path()).unwrap();
             let path = write_one(temp, dir.path(), &table, "c").unwrap();
             let read = portwarden_raft::Backup::read(&path).unwrap();
             assert_eq!(read.state, table.state);
-            retain(dir.path(), "c", 2).unwrap();
+            retain(&hourly(dir.path(), 2), "c").unwrap();
         }
         let mut names: Vec<_> = std::fs::read_dir(dir.path())
             .unwrap()
@@ -326,8 +430,10 @@ mod tests {
             names,
             [
                 "notes",
+                "portwarden-c-0-before-upgrade.backup",
                 "portwarden-c-00000000000000000003.backup",
                 "portwarden-c-00000000000000000004.backup",
+                "portwarden-c-1.backup",
                 "portwarden-other-00000000000000000001.backup",
             ]
         );

@@ -143,6 +143,7 @@ impl StatusReporter {
             workers: table.state.worker_count() as u64,
             allocations: table.state.allocation_count() as u64,
             load: Some(stats.load),
+            backups: backup_places(&answers),
             feature_level: table.state.feature_level,
             sizing: sizing_message(&table.state),
             version: env!("CARGO_PKG_VERSION").into(),
@@ -303,6 +304,10 @@ fn unverified_problems(
         machines.unverified_problem(worker.clone(), reporting.contains(&worker.to_string()))
     };
     stats.unverified.iter().map(describe).collect()
+}
+
+fn backup_places(answers: &Answers<'_>) -> Vec<v1::BackupPlace> {
+    answers.iter().filter_map(|(.., answer)| answer.as_ref()?.details.backups.clone()).collect()
 }
 
 /// Describes the members whose scheduled backups fail. That makes no restart unsafe.

@@ -19,7 +19,7 @@ use crate::membership::Membership;
 use crate::membership::probe::Prober;
 use crate::replica::Replica;
 use crate::requests::Writer;
-use crate::requests::backups::BackupFailure;
+use crate::requests::backups::BackupStatus;
 use crate::requests::grant_gate::GrantGate;
 use crate::requests::throttle::Throttle;
 
@@ -36,7 +36,7 @@ pub(crate) struct OwnState {
     pub digests: Digests,
     pub predecessors: Arc<Predecessors>,
     pub processor: ProcessorTime,
-    pub backup_failure: BackupFailure,
+    pub backups: BackupStatus,
     pub tls: Option<ServerTls>,
 }
 
@@ -58,12 +58,13 @@ impl OwnState {
         let findings = self.samples.findings();
         let replacements = self.membership.replacements();
         let problems = findings.problems.into_iter().chain(self.throttle.problems());
-        let problems = problems.chain(self.backup_failure.problem());
+        let problems = problems.chain(self.backups.problem());
 
         peer::ProbeResponse {
             growth_refused: growth_refused.unwrap_or_default(),
             problem_details: problems.map_into().collect(),
-            notes: findings.notes,
+            notes: findings.notes.into_iter().chain(self.backups.note(self.replica.id())).collect(),
+            backups: self.backups.place(self.replica.id()),
             unsampled_workers: findings.unsampled_workers,
             reporting_unverified_workers: findings.unverified_workers,
             not_replicating_details: self.replication_problems(),

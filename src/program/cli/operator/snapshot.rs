@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 
 use itertools::Itertools as _;
 use portwarden_client::{BackupError, BackupSummary};
-use portwarden_daemon::backup_files::{ScheduledBackup, read_backup};
+use portwarden_daemon::backup_files::{self, ScheduledBackup, check_destination, read_backup};
 use portwarden_daemon::paths;
 use portwarden_daemon::restore::{Created, NewCluster, Summary, check_cluster_is_down};
 use portwarden_proto::v1;
-use portwarden_util::check_replaceable;
+use serde::Serialize;
 use tempfile::NamedTempFile;
 
 use crate::error::usage;
@@ -38,7 +38,7 @@ The backup contains every change that was acknowledged before the command
 started. Any node can serve it. The file appears under its name only after it is
 complete and checked.")]
     Save {
-        /// Path of the backup; a regular file there is replaced
+        /// Path of the backup; only an earlier backup there is replaced
         file: PathBuf,
         /// Include the history
         #[arg(long)]
@@ -51,7 +51,7 @@ complete and checked.")]
   portwarden snapshot inspect /var/lib/portwarden/backups
 
 For a directory, the command lists the scheduled backups in it, the oldest
-first, and checks none of them.")]
+first. The list includes damaged ones.")]
     Inspect {
         /// Path of the backup file, or a --backup-dir to list
         file: PathBuf,
@@ -111,7 +111,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         Args::Save { file, history } => save(&file, history, globals).await,
         Args::Inspect { file } if file.is_dir() => list(&file, &globals),
         Args::Inspect { file } => {
-            let summary = Summary::read(&file)?;
+            let summary = Inspection::of(&file)?;
             output::print(globals.output, &summary, || text(&summary))
         }
         Args::Restore { file, cluster, replace, force } => {
@@ -143,7 +143,7 @@ async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<()
     if file == Path::new("-") {
         return Err(usage("-: a backup cannot go to stdout; pass the path of a file"));
     }
-    check_replaceable(file).map_err(cannot)?;
+    check_destination(file)?;
     // A rename needs the same file system. Check that the directory is writable before the download
     // starts.
     NamedTempFile::new_in(dir).map_err(cannot)?;
@@ -162,13 +162,14 @@ async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<()
     let temp = out.into_inner().map_err(|error| error.into_error())?;
     temp.as_file().sync_all()?;
     // This detects an incomplete or damaged file now, and not when somebody needs it.
-    let summary = Summary::read(temp.path())?;
-    check_replaceable(file).map_err(cannot)?;
+    let summary = Inspection::of(temp.path())?;
+    check_destination(file)?;
     temp.persist(file)?;
     File::open(dir)?.sync_all()?;
 
     output::print(globals.output, &summary, || {
-        format!("saved {} at revision {}\n\n{}", file.display(), summary.revision, text(&summary))
+        let revision = summary.content.revision;
+        format!("saved {} at revision {revision}\n\n{}", file.display(), text(&summary))
     })
 }
 
@@ -243,13 +244,31 @@ pub(crate) fn print_created(
     })
 }
 
-fn text(summary: &Summary) -> String {
+/// The JSON of `save` and `inspect`.
+#[derive(Serialize)]
+struct Inspection {
+    #[serde(flatten)]
+    content: Summary,
+    /// `None` if the backup does not record its time.
+    written_at_ms: Option<u64>,
+}
+
+impl Inspection {
+    fn of(file: &Path) -> anyhow::Result<Inspection> {
+        let content = Summary::read(file)?;
+        Ok(Inspection { content, written_at_ms: backup_files::written_at_ms(file) })
+    }
+}
+
+fn text(Inspection { content: summary, written_at_ms }: &Inspection) -> String {
+    let written = written_at_ms.map_or("unknown".into(), output::timestamp);
     let Summary { cluster_id, revision, log_index, workers, allocations, leases, .. } = summary;
     let members = summary.members.iter().map(|m| format!("{}={}", m.id, m.peer)).join(",");
     let history = Some(summary.history_bytes).filter(|bytes| *bytes > 0).map(output::bytes);
 
     format!(
         "cluster:      {cluster_id}\n\
+         written:      {written}\n\
          members:      {members}\n\
          revision:     {revision}\n\
          log index:    {log_index}\n\

@@ -28,7 +28,7 @@ const TROUBLED_SHOWN_MAX: usize = 10;
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   portwarden status
-  # Also the term, the revision, the feature level and the versions
+  # Also the term, the revision, the feature level, the versions and the backups
   portwarden status -o wide
   # For a health check: exit code 1 if there are problems
   portwarden status --check
@@ -59,7 +59,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 
     let services = list_services(&client, &status, &globals).await;
     let services = services.as_deref().map(count);
-    let json = Json { status: output::Status(&status), services: services.as_ref() };
+    let backups = &status.backups;
+    let json = Json { status: output::Status(&status), services: services.as_ref(), backups };
     output::print(globals.output, &json, || text(&status, json.services, globals.output))?;
     let counts = |problem: &v1::Problem| !args.members || !problem.concerns_table;
     let failed = args.check && status.problem_details.iter().any(counts);
@@ -86,6 +87,7 @@ struct Json<'a> {
     status: output::Status<'a>,
     /// `None` if they are unknown.
     services: Option<&'a ServiceCount<'a>>,
+    backups: &'a [v1::BackupPlace],
 }
 
 #[derive(Serialize)]
@@ -163,6 +165,15 @@ fn two_clusters(status: &v1::StatusResponse, clusters: Clusters) -> Option<v1::P
     Some(v1::Problem { kind, text, advice: advice.into(), ..Default::default() })
 }
 
+fn backup_place(place: &v1::BackupPlace) -> String {
+    let v1::BackupPlace { member, dir, mount_point, on_data_disk } = place;
+    if *on_data_disk {
+        format!("member {member}: {dir}, on the same file system as its data")
+    } else {
+        format!("member {member}: {dir}, on the file system at {mount_point}")
+    }
+}
+
 fn text(status: &v1::StatusResponse, services: Option<&ServiceCount>, format: Format) -> String {
     let load = |text: fn(v1::Load) -> String| status.load.map(text).unwrap_or_default();
     let leader = |s: &v1::StatusResponse| match s.leader {
@@ -198,10 +209,13 @@ fn text(status: &v1::StatusResponse, services: Option<&ServiceCount>, format: Fo
         .column(Wide, "answered by", |s| format!("node {}, version {}", s.node, s.version))
         .column(Fixed, "problems", |s| s.problems.len());
 
+    let backups = status.backups.iter().filter(|_| format == Format::Wide).map(backup_place);
+
     format!(
-        "{}\n\n{}{}{}{}",
+        "{}\n\n{}{}{}{}{}",
         summary.describe(format),
         output::members_table(&status.members, format),
+        output::section("backups", &backups.collect_vec(), format),
         output::section("problems", &status.problems, format),
         output::section("services in trouble", &troubled, format),
         output::section("notes", &status.notes, format),
