@@ -4,23 +4,15 @@
 //! `portwarden up` writes the file, and every command that calls the cluster reads it. Commands
 //! that need no cluster, and `--help`, ignore it, so a broken file does not stop them.
 
-use std::fs::{self, Permissions};
-use std::io;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use portwarden_client::Client;
 use portwarden_table::WorkerName;
-use portwarden_util::{Publish, check_replaceable, write_file};
 use serde::{Deserialize, Serialize};
 
 use crate::error::usage;
 use crate::{parse, paths};
-
-const HEADER: &str = "\
-# `portwarden up` has written this file, and every portwarden command reads it.
-# Flags and environment variables override it.
-";
 
 /// The content of the file. Relative paths in it begin at the directory of the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,15 +62,8 @@ impl ClientConfig {
         self.socket.as_ref().is_some_and(|socket| !paths::is_listening(socket))
     }
 
-    /// Reads a file that `portwarden up` has written. `None`: there is none, or somebody else has
-    /// written it.
-    pub fn written_by_up(path: &Path) -> Option<ClientConfig> {
-        let text = fs::read_to_string(path).ok().filter(|text| text.starts_with(HEADER))?;
-        ClientConfig::parse(&text, paths::parent(path)).ok()
-    }
-
     /// Parses the text of a file in the directory `dir`.
-    fn parse(text: &str, dir: &Path) -> Result<ClientConfig, String> {
+    pub(crate) fn parse(text: &str, dir: &Path) -> Result<ClientConfig, String> {
         let mut config: ClientConfig = toml::from_str(text).map_err(|error| error.to_string())?;
 
         for endpoint in &config.endpoints {
@@ -107,28 +92,6 @@ impl ClientConfig {
         }
         Ok(config)
     }
-
-    /// Writes the file, unless it has this content already. A file that somebody else has written
-    /// is kept as `client.toml.old`, and the result is its new path.
-    pub fn store(&self, path: &Path) -> io::Result<Option<PathBuf>> {
-        let text = format!("{HEADER}{}", toml::to_string(self).map_err(io::Error::other)?);
-        check_replaceable(path)?;
-        let existing = fs::read(path).unwrap_or_default();
-        if existing == text.as_bytes() {
-            return Ok(None);
-        }
-        paths::create_public_dir(paths::parent(path))?;
-        let is_own = existing.is_empty() || existing.starts_with(HEADER.as_bytes());
-        let old = (!is_own).then(|| path.with_extension("toml.old"));
-        if let Some(old) = &old {
-            check_replaceable(old)?;
-            fs::copy(path, old)?;
-        }
-        // Every user of the host may read it: it has the paths of the credentials, and no secrets.
-        write_file(path, &text, 0o644, Publish::Replace)?;
-        fs::set_permissions(path, Permissions::from_mode(0o644))?; // despite the umask
-        Ok(old)
-    }
 }
 
 #[cfg(test)]
@@ -155,29 +118,5 @@ mod tests {
         let missing = dir.path().join("missing.toml");
         let error = ClientConfig::load(Some(&missing)).unwrap_err().to_string();
         assert!(error.contains("missing.toml"), "{error}");
-    }
-
-    #[test]
-    fn stored_file_can_be_loaded_and_an_earlier_one_is_kept() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("portwarden/client.toml");
-        let config = ClientConfig {
-            endpoints: vec!["127.0.0.1:7601".into()],
-            ca: Some("ca.crt".into()),
-            worker: Some("gpu1".into()),
-            ..ClientConfig::default()
-        };
-        assert_eq!(config.store(&path).unwrap(), None);
-        assert_eq!(config.store(&path).unwrap(), None, "it has this content already");
-        let loaded = ClientConfig::load(Some(&path)).unwrap();
-        assert_eq!(loaded.ca, Some(dir.path().join("portwarden/ca.crt")));
-        assert_eq!(loaded, ClientConfig { ca: loaded.ca.clone(), ..config.clone() });
-        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o444, 0o444);
-
-        fs::write(&path, "broken").unwrap();
-        let old = config.store(&path).unwrap().unwrap();
-        assert_eq!(fs::read_to_string(old).unwrap(), "broken");
-        assert_eq!(ClientConfig::load(Some(&path)).unwrap(), loaded);
-        assert!(config.store(dir.path()).is_err(), "a directory or a device is not replaced");
     }
 }

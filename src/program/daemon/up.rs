@@ -15,10 +15,12 @@
 //! `down` finds the process to stop. A start after a crash continues with the same data.
 
 mod accounts;
+mod client_toml;
 mod install;
 mod machine;
 mod options;
 mod socket;
+mod unit;
 mod worker;
 
 use std::future::pending;
@@ -53,7 +55,7 @@ use crate::parse::InitialCluster;
 use crate::paths;
 use crate::restore::{Created, NewCluster, check_cluster_is_down};
 use crate::service::{notify_ready, stop_signals};
-use crate::settings::Settings;
+use crate::settings::{PORTS, Settings};
 use crate::up_toml::UpToml;
 
 const CHECK_PAUSE: Duration = Duration::from_millis(50);
@@ -95,6 +97,12 @@ pub struct Ready<'a> {
 }
 
 pub type Report<'a> = &'a dyn Fn(Event<'_>) -> anyhow::Result<()>;
+
+/// Returns the ports of the node that `up` runs for this user, or else the default ones.
+pub fn node_ports() -> [u16; 3] {
+    let stored = paths::data_dir().and_then(|data_dir| UpToml::load(&data_dir));
+    stored.ok().and_then(|stored| stored.ports).unwrap_or(PORTS)
+}
 
 /// Runs the machine until it is stopped. Returns earlier if it runs already, or was installed as a
 /// service.
@@ -249,7 +257,7 @@ async fn serve_users(
     let local = ClientConfig { socket: path, worker, ..ClientConfig::default() };
     let first = machine.client_config(local.clone(), &[]);
     let store_if_missing = move |path: &Path| {
-        if ClientConfig::written_by_up(path).is_none() {
+        if client_toml::last_written(path).is_none() {
             store(&first, path);
         }
     };
@@ -332,7 +340,7 @@ fn runs_for_another<'a>(socket: &'a Path, options: &Options) -> anyhow::Result<E
     }
     // The file of an earlier `up` of this user would lead all commands to another socket.
     let own = paths::client_configs().into_iter().next().unwrap_or_default();
-    let is_stale = ClientConfig::written_by_up(&own)
+    let is_stale = client_toml::last_written(&own)
         .is_some_and(|config| config.socket.is_none() || config.is_socket_down());
     Ok(Event::RunsForAnother { socket, stale_config: is_stale.then_some(own) })
 }
@@ -428,7 +436,7 @@ fn why_not_ready(name: &str, worker: Option<&v1::Worker>) -> String {
 }
 
 /// Keeps the members in `client.toml` up to date, so that the commands on this machine find the
-/// others if its own node fails. Leaves the file alone once somebody else has changed it.
+/// others if its own node fails. Leaves the file alone once somebody else has replaced it.
 ///
 /// A machine with a node writes each change at once. If it loses its data directory, only this file
 /// keeps it from bootstrapping a second cluster ([`Machine::check_earlier_cluster`]).
@@ -452,8 +460,8 @@ async fn follow_members(
     }
 }
 
-/// Writes the members to `client.toml` if it still has the content `written`. Returns the content
-/// that this process has written last.
+/// Writes the members to `client.toml` if it still has the record of `written`. Returns the
+/// settings that this process has written last.
 async fn update_members(
     machine: &Machine,
     written: ClientConfig,
@@ -468,7 +476,7 @@ async fn update_members(
     // A file that hangs must not block the agent and the socket, which run on this thread.
     let path = path.to_path_buf();
     let update = move || {
-        if !ClientConfig::load(Some(&path)).is_ok_and(|found| found == written) {
+        if client_toml::last_written(&path).as_ref() != Some(&written) {
             return written;
         }
         store(&config, &path);
@@ -480,7 +488,7 @@ async fn update_members(
 /// Writes `client.toml`.
 fn store(config: &ClientConfig, path: &Path) {
     let shown = path.display();
-    match config.store(path) {
+    match client_toml::store(config, path) {
         Ok(None) => {}
         Ok(Some(old)) => warn!("replaced {shown}; the earlier file is {}", old.display()),
         Err(error) => warn!(

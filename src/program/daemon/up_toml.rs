@@ -6,6 +6,7 @@ use std::{fs, io};
 
 use anyhow::Context as _;
 use portwarden_server::Credentials;
+use portwarden_util::text::{FILE_MAX_BYTES, read_file};
 use portwarden_util::{Publish, write_file};
 use serde::{Deserialize, Serialize};
 
@@ -44,10 +45,10 @@ pub struct UpToml {
 impl UpToml {
     pub fn load(data_dir: &Path) -> anyhow::Result<UpToml> {
         let path = data_dir.join(FILE);
-        let stored = match fs::read_to_string(&path) {
+        let stored = match read_file(&path, FILE_MAX_BYTES) {
             Ok(text) => toml::from_str(&text).map_err(|error| error.to_string()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(UpToml::default()),
-            Err(error) => Err(error.to_string()),
+            Err(error) if error.is_not_found() => Ok(UpToml::default()),
+            Err(error) => Err(format!("it {error}")),
         };
         stored.map_err(|why| usage(format!("cannot use {}: {why}", path.display())))
     }

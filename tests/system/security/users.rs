@@ -288,6 +288,23 @@ fn installed_unit_starts_the_machine_with_its_settings() {
 }
 
 #[test]
+fn installation_keeps_the_edits_of_the_unit_and_a_script_of_the_operator() {
+    let machine = Machine::new();
+    machine.sh("root", SYSTEMD).ok();
+    machine.write("root", "/usr/local/bin/portwarden", "#!/bin/sh");
+    machine.cli("root", "up --install").refused(4, "move that file away");
+    machine.output("root", "rm /usr/local/bin/portwarden");
+
+    let file = "/etc/systemd/system/portwarden-up.service";
+    machine.cli("root", "up --install --backup-dir '/var/a --b'").ok();
+    machine.output("root", &format!("sed -i s/RestartSec=5s/RestartSec=9s/ {file}"));
+    machine.cli("root", "up --install --backup-dir /var/cafe\u{301}").ok();
+    let unit = machine.output("root", &format!("cat {file}"));
+    assert!(unit.contains(" up \"--backup-dir=/var/cafe\u{301}\"\n"), "{unit}");
+    assert!(unit.contains("RestartSec=9s"), "{unit}");
+}
+
+#[test]
 fn service_never_runs_a_program_that_a_user_can_replace() {
     let machine = Machine::new();
     let root = |line: &str| machine.sh("root", line);

@@ -2,14 +2,15 @@
 //!
 //! The command writes `up.toml` and gets the certificates itself, so that the user sees its errors.
 //! The unit then needs no join token. It gets the settings from flags and variables as flags, and
-//! reads the file of `--config` at each start.
+//! reads the file of `--config` at each start. An operator may have edited an installed unit, so a
+//! later installation replaces only its command.
 //!
 //! The service runs as root, so a user who can replace its program could become root. That is the
 //! case after `cargo install` or `uv tool install`, which write to a home directory. The unit then
 //! runs a copy that root owns.
 
 use std::fs::{self, File, Permissions};
-use std::io;
+use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use itertools::Itertools as _;
+use portwarden_util::text::{FILE_MAX_BYTES, read_file};
 use portwarden_util::{Publish, write_file};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
@@ -24,6 +26,7 @@ use tracing::warn;
 
 use super::machine::Machine;
 use super::options::Options;
+use super::unit::{self, flag_names};
 use crate::error::{conflict, usage};
 use crate::paths;
 
@@ -61,13 +64,14 @@ pub fn check_possible(options: &Options) -> anyhow::Result<()> {
     if !Path::new("/run/systemd/system").is_dir() {
         return Err(conflict("--install: systemd does not run on this host"));
     }
-    needs_copy(&std::env::current_exe()?)?;
+    let own = std::env::current_exe()?;
+    let program = if needs_copy(&own)? { check_copy()? } else { own };
 
     let installed = installed_command()?;
-    let given =
-        format!("{} {}", command_line(Path::new(""), options)?, options.file_flags.join(" "));
-    let dropped =
-        flag_names(&installed).filter(|name| !flag_names(&given).contains(name)).join(", ");
+    let command = command_line(&program, options)?;
+    let mut given = flag_names(&command);
+    given.extend(options.file_flags.iter().filter_map(|flag| flag.split('=').next()));
+    let dropped = flag_names(&installed).iter().filter(|name| !given.contains(name)).join(", ");
     if !dropped.is_empty() {
         return Err(conflict(format!(
             "--install: the service runs `{installed}`, and would lose {dropped}; pass these flags \
@@ -84,22 +88,19 @@ pub async fn is_done(options: &Options) -> anyhow::Result<bool> {
     Ok(has_same_flags && holds("is-active").await && holds("is-enabled").await)
 }
 
-/// Returns the command of the unit that an earlier installation has written, or else that of the
-/// package.
 fn installed_command() -> anyhow::Result<String> {
-    let local = Path::new(LOCAL_UNITS).join(NAME);
-    if !local.exists() {
-        return Ok(PACKAGED_COMMAND.into());
-    }
-
-    let unit =
-        fs::read_to_string(&local).with_context(|| format!("cannot read {}", local.display()))?;
-    Ok(unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).unwrap_or_default().into())
+    let unit = installed_unit()?;
+    let command = unit::command_of(&unit);
+    Ok(command.map_err(|why| conflict(format!("--install: {LOCAL_UNITS}/{NAME}: {why}")))?.into())
 }
 
-/// Returns the `--name` of each `--name=value` in a command line.
-fn flag_names(command: &str) -> impl Iterator<Item = &str> {
-    command.split([' ', '"', '=']).filter(|word| word.starts_with("--"))
+/// Returns the unit that an earlier installation has written, or else that of the package.
+fn installed_unit() -> anyhow::Result<String> {
+    let local = Path::new(LOCAL_UNITS).join(NAME);
+    if !local.exists() {
+        return Ok(UNIT.into());
+    }
+    read_file(&local, FILE_MAX_BYTES).map_err(|error| usage(format!("{} {error}", local.display())))
 }
 
 /// Writes the unit, and starts it.
@@ -163,19 +164,15 @@ fn write_unit(command: &str, is_enforced: bool) -> anyhow::Result<()> {
     let is_packaged = command == PACKAGED_COMMAND && Path::new(PACKAGED_UNITS).join(NAME).exists();
     if !is_packaged || local.exists() {
         fs::create_dir_all(LOCAL_UNITS)?;
-        write_file(&local, &UNIT.replace(PACKAGED_COMMAND, command), 0o644, Publish::Replace)
+        let text = unit::with_command(&installed_unit()?, command);
+        write_file(&local, &text, 0o644, Publish::Replace)
             .with_context(|| format!("cannot write {}", local.display()))?;
     }
 
-    if is_enforced {
-        let drop_ins = local.with_extension("service.d");
-        fs::create_dir_all(&drop_ins)?;
-        write_file(
-            &drop_ins.join("enforce.conf"),
-            include_str!("enforce.conf"),
-            0o644,
-            Publish::Replace,
-        )?;
+    let drop_in = local.with_extension("service.d").join("enforce.conf");
+    if is_enforced && !drop_in.exists() {
+        fs::create_dir_all(paths::parent(&drop_in))?;
+        write_file(&drop_in, include_str!("enforce.conf"), 0o644, Publish::Create)?;
     }
     Ok(())
 }
@@ -222,14 +219,32 @@ fn open_to_users(file: &Path) -> anyhow::Result<Option<PathBuf>> {
     Ok(None)
 }
 
+/// Returns the path for the copy of the program. Fails if a file is there that cannot be an earlier
+/// copy, such as a script that wraps the program.
+fn check_copy() -> anyhow::Result<PathBuf> {
+    let copy = Path::new(COPY_DIR).join("portwarden");
+    if copy.symlink_metadata().is_ok_and(|entry| entry.is_file()) {
+        let mut start = Vec::new();
+        File::open(&copy)?.take(4).read_to_end(&mut start)?;
+        if start != b"\x7fELF" {
+            return Err(conflict(format!(
+                "--install: the service needs a copy of the program at {}, which is another file; \
+                 move that file away",
+                copy.display()
+            )));
+        }
+    }
+    Ok(copy)
+}
+
 /// Copies the running program, even if its file was replaced meanwhile. An earlier copy is replaced
 /// atomically. So is a symbolic link, which `write_file` would refuse.
-fn copy_program() -> io::Result<PathBuf> {
+fn copy_program() -> anyhow::Result<PathBuf> {
+    let copy = check_copy()?;
     let mut temp = tempfile::NamedTempFile::new_in(COPY_DIR)?;
     io::copy(&mut File::open("/proc/self/exe")?, temp.as_file_mut())?;
     temp.as_file().set_permissions(Permissions::from_mode(0o755))?;
     temp.as_file().sync_all()?;
-    let copy = Path::new(COPY_DIR).join("portwarden");
     temp.persist(&copy)?;
     Ok(copy)
 }
@@ -251,21 +266,12 @@ fn command_line(program: &Path, options: &Options) -> anyhow::Result<String> {
             kept.iter().filter_map(|(name, value)| Some(format!("--{name}={}", value.as_ref()?))),
         );
     }
-    let mut words = vec![program.display().to_string(), "up".into()];
+    let mut words = vec!["up".to_string()];
     words.extend(flags.into_iter().filter(|flag| !options.file_flags.contains(flag)));
     if let Some(file) = &options.client_config {
         words.push(format!("--client-config={}", std::path::absolute(file)?.display()));
     }
-    Ok(words.iter().map(|word| quote(word)).join(" "))
-}
-
-/// Quotes a word of a command line as systemd.service(5) describes it.
-fn quote(word: &str) -> String {
-    if word.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.=".contains(c)) {
-        word.into()
-    } else {
-        format!("{word:?}").replace('%', "%%").replace('$', "$$")
-    }
+    unit::command_line(program, &words)
 }
 
 async fn systemctl(args: &[&str]) -> anyhow::Result<()> {
@@ -273,15 +279,4 @@ async fn systemctl(args: &[&str]) -> anyhow::Result<()> {
     let status = status.context("cannot run systemctl")?;
     ensure!(status.success(), "`systemctl {}` failed; see `journalctl -u {NAME}`", args.join(" "));
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn words_are_quoted_for_systemd() {
-        assert_eq!(quote("--data-dir=/srv/pw"), "--data-dir=/srv/pw");
-        assert_eq!(quote("/a b/100%/$x\"\n"), r#""/a b/100%%/$$x\"\n""#);
-    }
 }

@@ -24,6 +24,7 @@ use portwarden_storage::{DataDir, secure_dir};
 use tonic::Code;
 use tracing::warn;
 
+use super::client_toml;
 use super::options::Options;
 use super::socket::OwnNode;
 use crate::client_config::ClientConfig;
@@ -43,9 +44,17 @@ const RANGE: (u32, u32) = (20_000, 23_999);
 const VOTERS: u32 = 3;
 
 /// Fails for a directory that is shared for another purpose, such as `/tmp`, because `up` would
-/// lock its users out.
+/// lock its users out. Also fails if it has certificates of the user, which `up` would replace.
 fn check_dedicated(data_dir: &Path) -> anyhow::Result<()> {
     let is_own = DataDir::owner(data_dir).is_ok() || UpToml::exists(data_dir);
+    if !is_own && let Some(name) = ["ca", "tls"].iter().find(|name| data_dir.join(name).exists()) {
+        return Err(usage(format!(
+            "--data-dir: {} has an entry {name}, in which `up` would replace files; pass a new \
+             directory",
+            data_dir.display()
+        )));
+    }
+
     let is_shared = fs::metadata(data_dir).is_ok_and(|dir| dir.permissions().mode() & 0o077 != 0);
     let mut entries = fs::read_dir(data_dir).into_iter().flatten().flatten();
     match entries.find(|entry| entry.file_name() != "lost+found") {
@@ -249,7 +258,7 @@ impl Machine {
         }
 
         let ClientConfig { socket, endpoints, key, .. } =
-            ClientConfig::written_by_up(client_config).unwrap_or_default();
+            client_toml::last_written(client_config).unwrap_or_default();
         let was_worker = socket.is_some() && key.is_none();
         let endpoints = if was_worker || endpoints.len() > 1 { endpoints } else { Vec::new() };
         let Some(other) = endpoints.iter().find(|endpoint| host_of(endpoint) != self.host()) else {
@@ -695,5 +704,14 @@ mod tests {
         .unwrap();
         let why = machine("", dir.path()).unwrap().prepare(None).await.unwrap_err().to_string();
         assert!(why.contains("--join-token-file are required"), "{why}");
+    }
+
+    #[test]
+    fn directory_with_certificates_of_the_user_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o700)).unwrap();
+        fs::create_dir(dir.path().join("ca")).unwrap();
+        let error = machine("", dir.path()).err().unwrap().to_string();
+        assert!(error.contains("has an entry ca"), "{error}");
     }
 }

@@ -14,7 +14,7 @@
 //! again.
 
 use std::future::pending;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,7 +76,9 @@ impl LocalSocket {
                 let _ = fs::remove_file(&link);
                 std::os::unix::fs::symlink(worker, link)?;
             }
-            let _ = fs::remove_file(path); // if this fails, so does the next step
+            if path.symlink_metadata().is_ok_and(|old| old.file_type().is_socket()) {
+                let _ = fs::remove_file(path); // if this fails, so does the next step
+            }
             Ok(LocalSocket(listen_for_all_users(path)?))
         };
         bind().with_context(|| {
