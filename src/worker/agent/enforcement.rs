@@ -118,13 +118,16 @@ pub fn observation(
     let ports = spec.ranges.iter().flat_map(|range| range.first..=range.last);
     let of_node = node.iter().filter(|port| **port != 0).map(|port| u32::from(*port));
 
+    // The ports of the node alone are no reason to refuse the enforcement.
+    let overlap = kernel.warning(&spec.ranges, node).filter(|_| kernel.overlaps(&spec.ranges));
+
     Observation {
         gpus: updated.as_ref().unwrap_or(&spec.gpus).iter().map(with_uuid).collect(),
         devices: devices.collect(),
         has_all_devices: has_responded && look.gpus.iter().all(|gpu| gpu.devices.is_some()),
         ports: ports.filter(|port| !spec.reserved.contains(port)).chain(of_node).collect(),
         ports_in_use: seen.sockets.iter().map(|(socket, _)| socket.port.into()).collect(),
-        ephemeral_overlap: kernel.warning(&spec.ranges),
+        ephemeral_overlap: overlap,
     }
 }
 

@@ -708,7 +708,7 @@ impl Agent {
     /// Logs a warning when the kernel may use managed ports for outgoing connections, and a message
     /// when that is solved.
     fn warn_of_exposed_ranges(&mut self, view: &WorkerView, kernel: &LocalPorts) {
-        let warning = view.spec().and_then(|spec| kernel.warning(&spec.ranges));
+        let warning = view.spec().and_then(|spec| kernel.warning(&spec.ranges, &self.node_ports));
         if warning != self.range_warning {
             match &warning {
                 Some(warning) => warn!("{warning}"),

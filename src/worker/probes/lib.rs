@@ -81,7 +81,7 @@ use self::processes::{Owners, instance_of};
 pub use self::processes::{describe as describe_process, start_ticks};
 pub use self::proxies::is_port_proxy;
 use self::proxies::{Containers, Target};
-pub use self::ranges::LocalPorts;
+pub use self::ranges::{LocalPorts, NODE_PORTS};
 pub use self::runner::{local_process, own_process, own_runner};
 pub use self::shown_grants::{ShownGrant, ShownGrants};
 use self::sockets::{Socket, SocketState};

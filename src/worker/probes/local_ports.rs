@@ -1,13 +1,25 @@
 //! Reads the port range from which the kernel chooses the local ports of outgoing connections.
 
-use std::{fs, io};
+use std::fs::File;
+use std::io::{self, Read as _};
 
 use crate::ranges::{LocalPorts, parse_spans};
+
+/// More than the longest possible list of reserved ports, which has about 250 KB.
+const SETTING_MAX_BYTES: usize = 256 << 10;
+
+/// Reads a setting with a single call. The kernel cuts the text to the size of the first read, and
+/// then reports the end of the file. So `fs::read_to_string` would return only 32 bytes.
+fn read_setting(path: &str) -> io::Result<String> {
+    let mut buffer = vec![0; SETTING_MAX_BYTES];
+    let length = File::open(path)?.read(&mut buffer)?;
+    Ok(String::from_utf8_lossy(&buffer[..length]).into())
+}
 
 pub fn local_ports() -> io::Result<LocalPorts> {
     let read = |name: &str| {
         let path = format!("/proc/sys/net/ipv4/{name}");
-        fs::read_to_string(&path).map_err(|e| io::Error::new(e.kind(), format!("{path}: {e}")))
+        read_setting(&path).map_err(|e| io::Error::new(e.kind(), format!("{path}: {e}")))
     };
     let malformed =
         |text: &str| io::Error::other(format!("unexpected text in /proc/sys/net/ipv4: {text:?}"));

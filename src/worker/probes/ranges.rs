@@ -3,11 +3,15 @@
 //!
 //! The kernel chooses the local port of an outgoing connection from `ip_local_port_range`, except
 //! for the ports in `ip_local_reserved_ports`. If a managed range overlaps with the first and is
-//! not in the second, any outgoing connection can take its ports. [`LocalPorts::warning`] describes
-//! the problem and the `sysctl` command that solves it.
+//! not in the second, any outgoing connection can take its ports. The same holds for the ports of a
+//! node, which then cannot start. [`LocalPorts::warning`] describes the problem and the `sysctl`
+//! command that solves it.
 
 use itertools::Itertools as _;
 use portwarden_proto::v1;
+
+/// The default ports of a node: for clients, for other nodes, and for HTTP.
+pub const NODE_PORTS: [u16; 3] = [7601, 7701, 7801];
 
 /// A range of ports, both ends included.
 pub type Span = (u16, u16);
@@ -29,14 +33,28 @@ impl LocalPorts {
         (self.first..=self.last).contains(&port) && !reserved()
     }
 
+    /// Whether the kernel may choose a port of these ranges.
+    pub fn overlaps(&self, ranges: &[v1::PortRange]) -> bool {
+        ranges.iter().any(|range| self.exposed(range).is_some())
+    }
+
     /// Returns a warning with the command that reserves the ports, or `None` if the kernel uses
-    /// none of these ranges.
-    pub fn warning(&self, ranges: &[v1::PortRange]) -> Option<String> {
-        let exposed: Vec<String> = ranges.iter().filter_map(|range| self.exposed(range)).collect();
+    /// neither these ranges nor the ports of this machine's `node`.
+    ///
+    /// `node` is empty if the caller runs none. The command then has the default ports, because
+    /// another process may run one.
+    pub fn warning(&self, ranges: &[v1::PortRange], node: &[u16]) -> Option<String> {
+        let mut exposed = ranges.iter().filter_map(|range| self.exposed(range)).collect_vec();
+        let of_node = node.iter().filter(|port| self.may_assign(**port));
+        exposed.extend(of_node.map(|port| format!("port {port} of the node lies")));
         if exposed.is_empty() {
             return None;
         }
-        let all = ranges.iter().filter_map(span).chain(self.reserved.iter().copied());
+
+        // The command replaces the whole list, so it repeats the ports that are reserved already.
+        let node = if node.is_empty() { &NODE_PORTS[..] } else { node };
+        let node = node.iter().filter(|port| **port != 0).map(|port| (*port, *port));
+        let all = ranges.iter().filter_map(span).chain(node).chain(self.reserved.iter().copied());
         Some(format!(
             "the kernel may use managed ports for outgoing connections: {} in ip_local_port_range \
              ({}-{}). Reserve them:\n  sysctl -w net.ipv4.ip_local_reserved_ports={}\nand add the \
@@ -97,20 +115,33 @@ mod tests {
     #[test]
     fn warning_has_the_exposed_range_and_the_command_to_reserve_it() {
         let ranges = [range("service", 32000, 40063), range("low", 8000, 8009)];
-        let warning = kernel("8080,32760-32770").warning(&ranges).unwrap();
+        let warning = kernel("8080,32760-32770").warning(&ranges, &[]).unwrap();
         assert!(warning.contains("range service (32771 to 40063)"), "{warning}");
         assert!(!warning.contains("range low"), "{warning}");
-        let line = "sysctl -w net.ipv4.ip_local_reserved_ports=8000-8009,8080,32000-40063";
+        let line = "ip_local_reserved_ports=7601,7701,7801,8000-8009,8080,32000-40063\n";
         assert!(warning.contains(line), "{warning}");
         // The command solves the problem.
         let (_, spans) = line.split_once('=').unwrap();
-        assert_eq!(kernel(spans).warning(&ranges), None);
+        assert_eq!(kernel(spans).warning(&ranges, &[]), None);
     }
 
     #[test]
     fn range_outside_the_ephemeral_ports_causes_no_warning() {
-        assert_eq!(kernel("").warning(&[range("a", 20000, 32767), range("b", 61000, 65535)]), None);
-        assert_eq!(kernel("").warning(&[]), None);
+        let ranges = [range("a", 20000, 32767), range("b", 61000, 65535)];
+        assert_eq!(kernel("").warning(&ranges, &NODE_PORTS), None);
+        assert_eq!(kernel("").warning(&[], &[]), None);
+    }
+
+    #[test]
+    fn ports_of_the_node_are_reserved_too() {
+        let kernel = LocalPorts { first: 1024, ..kernel("22000-23999") };
+        let ranges = [range("service", 22000, 23999)];
+        let warning = kernel.warning(&ranges, &[8601, 8701, 0]).unwrap();
+        assert!(warning.contains("port 8601 of the node"), "{warning}");
+        assert!(warning.contains("ip_local_reserved_ports=8601,8701,22000-23999\n"), "{warning}");
+
+        assert!(!kernel.overlaps(&ranges));
+        assert_eq!(kernel.warning(&ranges, &[]), None, "this machine may have no node");
     }
 
     #[test]

@@ -259,7 +259,7 @@ fn turning_it_on_takes_nothing_from_running_programs() {
     ));
     machine.output("root", "sysctl net.ipv4.ip_local_port_range='23000 60000'");
     let refused = machine.sh("root", "portwarden up --worker w --enforce");
-    refused.refused(4, "ip_local_reserved_ports=20000-23999");
+    refused.refused(4, "ip_local_reserved_ports=7601,7701,7801,20000-23999");
     machine.output("root", "sysctl net.ipv4.ip_local_reserved_ports=20000-23999");
     let mut up = machine.up("root", "--worker w");
     let job = start_job(&machine, "alice", "a", "--gpu 0 --port http=20001");

@@ -353,3 +353,30 @@ fn fleet_grows_from_one_machine_and_replaces_a_lost_one() {
     assert_eq!([web.terminate(), model.terminate()], [128 + 15; 2]);
     remaining.cli(&["get", "web"]).refused(3, "web");
 }
+
+#[test]
+fn advice_for_ephemeral_ports_has_the_node_and_all_that_is_reserved() {
+    let host = UpHost::new();
+    let reserved = "1100,1200,1300,1400,1500,1600,1700,1800,1900-1950";
+    let reserve = format!("net.ipv4.ip_local_reserved_ports={reserved}");
+    let widen = "net.ipv4.ip_local_port_range=1024 65000";
+    must_run(host.network.command("sysctl").args(["-qw", widen, &reserve]));
+
+    let up = host.up_with("up --listen-peer 127.0.0.1:7702");
+    up.wait_for_stderr(&format!("sysctl -w {reserve},7601,7702,7801,20000-23999"));
+}
+
+#[test]
+fn edit_of_client_toml_survives_a_start_with_other_settings() {
+    let host = UpHost::network(1).remove(0);
+    host.up().terminate();
+    let file = host.path("client.toml");
+    let written = fs::read_to_string(&file).expect("the file");
+    fs::write(&file, written.replace("\nworker = ", "\nworker = \"mine\" # ")).expect("an edit");
+
+    let _up = host.up_with("up --address 10.65.0.1");
+    let text = fs::read_to_string(&file).expect("the file");
+    assert!(text.contains("\nworker = \"mine\" # "), "{text}");
+    assert!(text.contains("\nendpoints = [\"10.65.0.1:7601\"]"), "{text}");
+    host.cli(&["list"]).ok();
+}

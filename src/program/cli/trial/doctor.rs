@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_daemon::paths::is_root;
-use portwarden_daemon::up::default_ranges;
+use portwarden_daemon::up::{self, default_ranges};
 use portwarden_identity::unix_account;
 use portwarden_probes::{Driver, Host as _, Linux, LocalPorts, SampleRequest};
 use portwarden_util::spawn_blocking;
@@ -75,7 +75,7 @@ pub async fn run(_: Args, globals: Globals) -> anyhow::Result<()> {
 
 fn ports(kernel: &LocalPorts) -> Check {
     let ranges = default_ranges();
-    match kernel.warning(&ranges) {
+    match kernel.warning(&ranges, &up::node_ports()) {
         Some(warning) => {
             Check::new("ports", Verdict::Warning, warning.split_whitespace().join(" "))
         }
@@ -144,6 +144,7 @@ mod tests {
         }
         let overlap = ports(&LocalPorts { first: 1024, last: 65_535, reserved: Vec::new() });
         assert_eq!(overlap.verdict, Verdict::Warning);
-        assert!(overlap.to_string().contains("ip_local_reserved_ports=20000-23999"), "{overlap}");
+        let spans = format!("={},20000-23999", up::node_ports().iter().sorted().join(","));
+        assert!(overlap.to_string().contains(&spans), "{overlap}");
     }
 }
