@@ -1,6 +1,6 @@
 //! Keeps ports out of service discovery that clients cannot reach at the worker's address. They are
 //! called loopback ports after the usual case, but a server that binds only Docker's 172.17.0.1 has
-//! one too.
+//! one too. So does a server on 0.0.0.0 of a worker whose address is of IPv6.
 //!
 //! The table stores these ports for each allocation. `run` records them before it confirms its
 //! allocation. The agent corrects them after each sample, for the allocations of all clients.
@@ -14,7 +14,7 @@ use portwarden_proto::v1;
 use tracing::debug;
 
 use crate::Seen;
-use crate::sockets::{SocketState, is_loopback};
+use crate::sockets::{Socket, SocketState, is_loopback};
 
 /// The timeout is short, because a confirmation or the next report waits.
 pub const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,7 +32,7 @@ pub enum Reach {
 /// The listeners of a sample.
 pub struct Listeners<'a> {
     seen: &'a Seen,
-    by_port: BTreeMap<u32, Vec<IpAddr>>,
+    by_port: BTreeMap<u32, Vec<&'a Socket>>,
 }
 
 impl<'a> Listeners<'a> {
@@ -40,7 +40,7 @@ impl<'a> Listeners<'a> {
         let mut by_port = BTreeMap::<u32, Vec<_>>::new();
         for (socket, _) in &seen.sockets {
             if socket.state == SocketState::Listening {
-                by_port.entry(socket.port.into()).or_default().push(socket.address);
+                by_port.entry(socket.port.into()).or_default().push(socket);
             }
         }
         Listeners { seen, by_port }
@@ -49,8 +49,15 @@ impl<'a> Listeners<'a> {
     /// Returns `None` if the port has no listener. A private allocation has no published address
     /// that its listeners could miss.
     pub fn reach(&self, port: u32, held: &v1::Allocation) -> Option<Reach> {
-        let bound = self.by_port.get(&port)?;
-        let published = held.address.parse::<IpAddr>().ok();
+        let published = held.address.parse::<IpAddr>().ok().map(|address| address.to_canonical());
+        // Neither NAT nor a firewall rule changes the IP version of a connection.
+        let has_version = |socket: &&&Socket| {
+            socket.is_dual_stack
+                || published.is_none_or(|address| address.is_ipv6() == socket.address.is_ipv6())
+        };
+        let usable = self.by_port.get(&port)?.iter().filter(has_version);
+        let bound = Vec::from_iter(usable.map(|socket| socket.address));
+
         let is_local = held.address == "localhost" || published.is_some_and(is_loopback);
         let covers = |address: &IpAddr| {
             address.is_unspecified()
@@ -72,9 +79,13 @@ impl<'a> Listeners<'a> {
 
     /// Describes where a port listens, for messages.
     pub fn describe(&self, port: u32) -> String {
-        let mut bound = self.by_port.get(&port).into_iter().flatten();
-        let other = bound.find(|address| !address.is_loopback());
-        other.map_or("a loopback address".into(), IpAddr::to_string)
+        let mut bound = self.by_port.get(&port).into_iter().flatten().map(|socket| socket.address);
+        match bound.find(|address| !address.is_loopback()) {
+            None => "a loopback address".into(),
+            Some(address @ IpAddr::V4(_)) if address.is_unspecified() => "0.0.0.0 (IPv4)".into(),
+            Some(address) if address.is_unspecified() => ":: (IPv6)".into(),
+            Some(address) => address.to_string(),
+        }
     }
 
     /// Returns the loopback ports of an allocation. A port without a listener keeps its state,
@@ -99,15 +110,17 @@ pub async fn record(client: &Client, held: &v1::Allocation, ports: Vec<u32>) {
 
 #[cfg(test)]
 mod tests {
+    use std::net::{SocketAddr, TcpListener, TcpStream};
+
+    use rustix::net::{AddressFamily, SocketType, bind, listen, socket, sockopt};
+
     use super::*;
-    use crate::sockets::Socket;
+    use crate::sockets::sockets;
 
     fn listening(sockets: &[(u16, &str)]) -> Seen {
         let listener = |&(port, address): &(u16, &str)| {
-            (
-                Socket { address: address.parse().unwrap(), ..Socket::listener(port) },
-                Default::default(),
-            )
+            let (is_dual_stack, address) = (address == "::", address.parse().unwrap());
+            (Socket { address, is_dual_stack, ..Socket::listener(port) }, Default::default())
         };
         let addresses = vec![[10, 0, 0, 7].into(), [172, 17, 0, 1].into()];
         Seen { sockets: sockets.iter().map(listener).collect(), addresses, ..Seen::default() }
@@ -136,7 +149,7 @@ mod tests {
 
     #[test]
     fn only_a_listener_changes_the_state_of_a_port() {
-        let seen = listening(&[(1, "127.0.0.1"), (2, "::"), (3, "::1"), (3, "10.0.0.7")]);
+        let seen = listening(&[(1, "127.0.0.1"), (2, "::"), (3, "127.0.0.1"), (3, "10.0.0.7")]);
         let listeners = Listeners::of(&seen);
         let held = v1::Allocation {
             address: "gpu1".into(),
@@ -147,5 +160,48 @@ mod tests {
         assert_eq!(listeners.loopback_ports(&held), [1, 4]);
         let local = v1::Allocation { address: "127.0.0.1".into(), ..held };
         assert_eq!(listeners.loopback_ports(&local), [4]);
+    }
+
+    #[test]
+    fn listener_is_unreachable_at_an_address_of_the_other_ip_version() {
+        let on_all_of_ipv6 = |is_v6_only| {
+            let socket = socket(AddressFamily::INET6, SocketType::STREAM, None).unwrap();
+            sockopt::set_ipv6_v6only(&socket, is_v6_only).unwrap();
+            bind(&socket, &"[::]:0".parse::<SocketAddr>().unwrap()).unwrap();
+            listen(&socket, 8).unwrap();
+            TcpListener::from(socket)
+        };
+        let at = |address| TcpListener::bind((address, 0)).unwrap();
+
+        for (listener, reachable) in [
+            (at("0.0.0.0"), &["127.0.0.1"][..]),
+            (at("127.0.0.1"), &["127.0.0.1"]),
+            (at("::1"), &["::1"]),
+            (on_all_of_ipv6(true), &["::1"]),
+            (on_all_of_ipv6(false), &["127.0.0.1", "::1"]),
+        ] {
+            let port = listener.local_addr().unwrap().port();
+            let inode = rustix::fs::fstat(&listener).unwrap().st_ino;
+            let mut found = sockets(&[port..=port]).unwrap();
+            found.retain(|socket| socket.inode == inode);
+            let sockets = found.into_iter().map(|socket| (socket, Default::default())).collect();
+            let seen = Seen { sockets, may_miss_forwarding: true, ..Seen::default() };
+
+            TcpStream::connect((reachable[0], port)).unwrap();
+            for address in ["127.0.0.1", "::1"] {
+                let held = v1::Allocation { address: address.into(), ..Default::default() };
+                let reach = Listeners::of(&seen).reach(port.into(), &held);
+                let is_hidden = reach == Some(Reach::Unreachable);
+                assert_eq!(is_hidden, !reachable.contains(&address), "{listener:?} at {address}");
+            }
+        }
+    }
+
+    #[test]
+    fn forwarded_port_is_reachable_with_either_ip_version() {
+        let sockets = vec![(Socket::listener(1), Default::default())];
+        let seen = Seen { sockets, ..Seen::default() };
+        let held = v1::Allocation { address: "fd00::7".into(), ..Default::default() };
+        assert_eq!(Listeners::of(&seen).reach(1, &held), Some(Reach::Plausible));
     }
 }

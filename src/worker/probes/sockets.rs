@@ -14,7 +14,7 @@
 //! needs SO_REUSEADDR, which servers usually set.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use itertools::{Itertools as _, iproduct};
@@ -24,7 +24,8 @@ use netlink_packet_sock_diag::constants::{
     AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP, SOCK_DIAG_BY_FAMILY, TCP_CLOSE, TCP_LISTEN,
     TCP_SYN_SENT,
 };
-use netlink_packet_sock_diag::inet::InetResponseHeader;
+use netlink_packet_sock_diag::inet::nlas::Nla;
+use netlink_packet_sock_diag::inet::{InetResponse, InetResponseHeader};
 use procfs::net::{TcpNetEntry, UdpNetEntry};
 use procfs::{ProcError, ProcResult};
 
@@ -47,6 +48,8 @@ pub struct Socket {
     pub udp: bool,
     /// The local address. An IPv4-mapped address appears as IPv4.
     pub address: IpAddr,
+    /// The socket accepts both IPv4 and IPv6 at all addresses, or it may.
+    pub is_dual_stack: bool,
     /// The user who created the socket. Unlike its processes, this is visible to every user.
     pub uid: u32,
     /// The inode number; 0 if no process has the socket open.
@@ -56,8 +59,15 @@ pub struct Socket {
 impl Socket {
     /// A TCP listener of the kernel at all addresses, which is how a forwarded port appears.
     pub fn listener(port: u16) -> Socket {
-        let address = Ipv4Addr::UNSPECIFIED.into();
-        Socket { port, state: SocketState::Listening, udp: false, address, uid: 0, inode: 0 }
+        Socket {
+            port,
+            state: SocketState::Listening,
+            udp: false,
+            address: Ipv4Addr::UNSPECIFIED.into(),
+            is_dual_stack: true,
+            uid: 0,
+            inode: 0,
+        }
     }
 }
 
@@ -78,13 +88,15 @@ struct Entry {
     remote: SocketAddr,
     /// `None` for UDP.
     tcp_state: Option<u8>,
+    /// The socket is known to have `IPV6_V6ONLY`, which `/proc` does not show.
+    is_v6_only: bool,
     uid: u32,
     inode: u64,
 }
 
 /// Lists the sockets on these ports, including those of the kernel itself.
 pub fn sockets(ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Socket>> {
-    let socket = |Entry { local, remote, tcp_state, uid, inode }| {
+    let socket = |Entry { local, remote, tcp_state, is_v6_only, uid, inode }| {
         let state = match tcp_state {
             None if remote.port() == 0 => SocketState::Listening,
             Some(TCP_LISTEN) => SocketState::Listening,
@@ -93,7 +105,9 @@ pub fn sockets(ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Socket>> {
             _ => SocketState::Other,
         };
         let address = local.ip().to_canonical();
-        Socket { port: local.port(), state, udp: tcp_state.is_none(), address, uid, inode }
+        let is_dual_stack = address == Ipv6Addr::UNSPECIFIED && !is_v6_only;
+        let udp = tcp_state.is_none();
+        Socket { port: local.port(), state, udp, address, is_dual_stack, uid, inode }
     };
     Ok(entries(ports)?.into_iter().map(socket).sorted_unstable().dedup().collect())
 }
@@ -129,11 +143,12 @@ fn from_proc(family: u8, protocol: u8) -> ProcResult<Vec<Entry>> {
         local,
         remote: remote_address,
         tcp_state: Some(state.to_u8()),
+        is_v6_only: false,
         uid,
         inode,
     };
     let udp = |UdpNetEntry { local_address: local, remote_address: remote, uid, inode, .. }| {
-        Entry { local, remote, tcp_state: None, uid, inode }
+        Entry { local, remote, tcp_state: None, is_v6_only: false, uid, inode }
     };
     Ok(match (family, protocol) {
         (AF_INET, IPPROTO_TCP) => procfs::net::tcp()?.into_iter().map(tcp).collect(),
@@ -151,12 +166,14 @@ pub fn is_loopback(address: IpAddr) -> bool {
 /// Requests sockets from the socket diagnostics.
 fn dump(family: u8, protocol: u8, ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Entry>> {
     let entry = |payload: &Vec<u8>| {
-        let InetResponseHeader { socket_id: id, state, uid, inode, .. } =
-            InetResponseHeader::parse(&payload[..]).map_err(io::Error::other)?;
+        let InetResponse { header, nlas } =
+            InetResponse::parse(&payload[..]).map_err(io::Error::other)?;
+        let InetResponseHeader { socket_id: id, state, uid, inode, .. } = header;
+        let is_v6_only = nlas.contains(&Nla::SkV6Only(true));
         let local = (id.source_address, id.source_port).into();
         let remote = (id.destination_address, id.destination_port).into();
         let tcp_state = (protocol == IPPROTO_TCP).then_some(state);
-        Ok(Entry { local, remote, tcp_state, uid, inode: inode.into() })
+        Ok(Entry { local, remote, tcp_state, is_v6_only, uid, inode: inode.into() })
     };
 
     let list = |states: u32, count| {
