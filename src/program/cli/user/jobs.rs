@@ -31,7 +31,7 @@ A job is waiting, running, succeeded, failed, stopped, or interrupted by a
 reboot, a preemption or an eviction. `running?` means that its machine has lost
 contact. For an array, GPUS is the number in use, and TIME is that of its
 longest job. ATTEMPT counts the starts, and TIME is that of the last one. Jobs
-and their output are kept for 30 days after their end.
+and their output stay until you delete the directory of their log files.
 
 `portwarden get NAME` has the details of one job. `portwarden queue` and `list`
 show the jobs of all users.

@@ -6,6 +6,7 @@
 //!
 //! Each scheduler holds a lock on a file that no other machine opens.
 
+use std::ffi::OsStr;
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,7 +34,7 @@ const LOCATION_EXTENSION: &str = "location";
 const LOCK_VERSION: &str = "v2";
 
 /// Starts the schedulers of those submissions that are from this machine, and a standby if the user
-/// has active jobs from others. It also deletes old submissions.
+/// has active jobs from others. It also deletes old drafts.
 ///
 /// Returns false if a submission from this machine is left without its scheduler.
 pub fn resume(store: &Store, submissions: &[Submission], here: &Location, account: &str) -> bool {
@@ -49,8 +50,8 @@ pub fn resume(store: &Store, submissions: &[Submission], here: &Location, accoun
     }
 
     stand_by(store, here, account);
-    if let Err(error) = store.expire(&here.worker) {
-        warn!("cannot delete old jobs: {error}");
+    if let Err(error) = store.delete_old_drafts(&here.worker) {
+        warn!("cannot delete the files of a killed command: {error}");
     }
     has_all
 }
@@ -233,8 +234,7 @@ impl Service {
     /// Runs the command as a unit of the user's systemd, now and at each boot of this machine.
     fn start_unit(&self, command: &Command) -> io::Result<()> {
         let words = [command.get_program()].into_iter().chain(command.get_args());
-        let line =
-            words.map(|word| format!("{word:?}").replace('%', "%%").replace('$', "$$")).join(" ");
+        let line = words.map(unit_word).join(" ");
         let host = files::host_name()?;
 
         let unit = format!(include_str!("scheduler.service"), host = host, line = line);
@@ -260,9 +260,21 @@ impl Service {
     }
 }
 
+/// Quotes a word of `ExecStart=`. systemd has all escapes of `escape_ascii`, but not those of
+/// `Debug`, such as `\u{301}`.
+fn unit_word(word: &OsStr) -> String {
+    format!("\"{}\"", word.as_encoded_bytes().escape_ascii()).replace('%', "%%").replace('$', "$$")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn path_with_a_decomposed_accent_has_only_escapes_of_systemd() {
+        let word = unit_word("/home/rene\u{301}/a \"5%\" $b".as_ref());
+        assert_eq!(word, r#""/home/rene\xcc\x81/a \"5%%\" $$b""#);
+    }
 
     #[test]
     fn running_scheduler_of_the_old_format_blocks_no_new_one() {

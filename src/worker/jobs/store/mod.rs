@@ -1,10 +1,10 @@
 //! The directory with all submissions of a user. Several machines can share it.
 //!
-//! A submission appears and disappears by a rename. In a partly deleted one, ended jobs would seem
-//! to wait.
+//! A submission appears by a rename, and stays until its user deletes it. Its output may be the
+//! only result of a job.
 //!
-//! Only [`Store::list`], [`Store::active`] and the daily [`Store::expire`] read all submissions.
-//! The other functions skip most of them with the [`Catalog`].
+//! Only [`Store::list`] and [`Store::active`] read all submissions. The other functions skip most
+//! of them with the [`Catalog`].
 
 pub(crate) mod attempt;
 pub(crate) mod catalog;
@@ -36,10 +36,8 @@ use crate::error::{JobError, Result};
 use crate::files;
 use crate::spec::{OldSubmission, Spec};
 
-/// A submission is deleted this long after its last job has ended.
-const RETENTION_MAX_DAYS: u64 = 30;
-/// Each machine looks for old submissions only this often, because it has to check all of them.
-const EXPIRY_INTERVAL: Duration = Duration::from_hours(24);
+/// A draft that has not changed for this long is left over from a killed command.
+const DRAFT_TTL: Duration = Duration::from_hours(24 * 30);
 /// The prefix of a submission that no scheduler reads.
 const DRAFT: &str = "draft-";
 /// Commands rewrite this file to wake the scheduler.
@@ -254,35 +252,15 @@ impl Store {
         Ok((catalog, ids))
     }
 
-    /// Deletes the old submissions of one machine, and the drafts that its killed commands have
-    /// left. It does nothing within [`EXPIRY_INTERVAL`] of its last run.
-    pub fn expire(&self, origin: &str) -> io::Result<()> {
-        let last_run = self.dir.join(format!("expired-{}", files::host_name()?));
-        if age_of(&last_run).is_some_and(|age| age < EXPIRY_INTERVAL) {
-            return Ok(());
-        }
-        // If the disk is full, the deletion is needed all the more.
-        let _ = fs::File::create(last_run);
-
-        let retention = Duration::from_hours(24 * RETENTION_MAX_DAYS);
-        let is_old = |id: &&String| age_of(&self.dir.join(id).join(RECORDS)) > Some(retention);
-        let old = self.names()?.iter().filter(is_old).filter_map(|id| self.open(id)).collect_vec();
-        if old.is_empty() {
-            return Ok(());
-        }
-
-        let all = self.ids()?.iter().filter_map(|id| self.open(id)).collect_vec();
-        for mut old in old.into_iter().filter(|old| old.spec.origin == origin) {
-            old.refresh()?;
-            let is_in_use = if old.id().starts_with(DRAFT) {
-                !old.in_state(State::Running).is_empty()
-            } else {
-                old.is_active()
-            };
-            let mut dependencies = all.iter().flat_map(|submission| &submission.spec.after);
-            if !is_in_use && !dependencies.any(|dependency| dependency.id == old.id()) {
-                let trash = tempfile::Builder::new().prefix(DRAFT).tempdir_in(&self.dir)?;
-                fs::rename(&old.dir, &trash)?;
+    /// Deletes the drafts that the killed commands of one machine have left. They have no output.
+    pub fn delete_old_drafts(&self, origin: &str) -> io::Result<()> {
+        let is_old = |name: &&String| {
+            name.starts_with(DRAFT) && age_of(&self.dir.join(name).join(RECORDS)) > Some(DRAFT_TTL)
+        };
+        for mut draft in self.names()?.iter().filter(is_old).filter_map(|name| self.open(name)) {
+            draft.refresh()?;
+            if draft.spec.origin == origin && draft.in_state(State::Running).is_empty() {
+                fs::remove_dir_all(&draft.dir)?;
             }
         }
         Ok(())
@@ -325,7 +303,6 @@ fn age_of(path: &Path) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::Dependency;
     use crate::store::catalog::CATALOG;
 
     const OLD_SPEC: &str = include_str!("../spec/spec-1.json");
@@ -423,7 +400,7 @@ mod tests {
         assert_eq!(store.find("alice/sweep").unwrap().id(), new.id());
         assert_eq!(count_unfinished(&store), 1);
 
-        store.expire("gpu1").unwrap();
+        store.delete_old_drafts("gpu1").unwrap();
         assert_eq!(fs::read_to_string(old.join("spec.json")).unwrap(), OLD_SPEC);
         assert_eq!(files::names_in(&old).unwrap().len(), 2);
         assert!(files::names_in(&old.join(RECORDS)).unwrap().is_empty());
@@ -445,33 +422,25 @@ mod tests {
     }
 
     #[test]
-    fn only_old_ended_and_unneeded_submissions_of_this_machine_expire() {
+    fn output_stays_and_only_old_drafts_of_this_machine_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store { dir: dir.path().into() };
-        let add = |mut spec: Spec, state, age_hours| {
-            spec.job.grant.claim.name = store.ids().unwrap().len().to_string();
-            let mut added = store.add(&spec).unwrap();
-            added.set(0, state, "").unwrap();
-            let records = fs::File::open(added.dir.join(RECORDS)).unwrap();
+        let aged = |submission: Submission, days: u64| {
+            let records = fs::File::open(submission.dir.join(RECORDS)).unwrap();
             let now = records.metadata().unwrap().modified().unwrap();
-            records.set_modified(now - Duration::from_hours(age_hours)).unwrap();
-            added.id()
+            records.set_modified(now - Duration::from_hours(24 * days)).unwrap();
+            submission.dir
+        };
+        let draft = |origin: &str, days| {
+            let spec = Spec { origin: origin.into(), ..Spec::default() };
+            let (guard, draft) = store.draft(&spec).unwrap();
+            aged(Submission { dir: guard.keep(), ..draft }, days)
         };
 
-        add(Spec::default(), State::Failed, 721);
-        let needed = add(Spec::default(), State::Succeeded, 721);
-        let after = vec![Dependency { id: needed.clone(), name: String::new(), may_fail: false }];
-        let mut kept = [
-            needed,
-            add(Spec::default(), State::Failed, 719),
-            add(Spec { after, ..Spec::default() }, State::Waiting, 721),
-            add(Spec { origin: "other".into(), ..Spec::default() }, State::Failed, 721),
-        ];
-        kept.sort();
-
-        store.expire("").unwrap();
-        let names = store.names().unwrap().into_iter().filter(|name| store.dir.join(name).is_dir());
-        assert_eq!(names.sorted().collect_vec(), kept);
+        let job = aged(add_job(&store, "job", State::Succeeded), 400);
+        let dirs = [job, draft("", 29), draft("other", 31), draft("", 31)];
+        store.delete_old_drafts("").unwrap();
+        assert_eq!(dirs.map(|dir| dir.exists()), [true, true, true, false]);
     }
 
     #[test]
