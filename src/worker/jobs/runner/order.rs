@@ -411,10 +411,7 @@ impl Order {
         let has_bus = env::var_os("DBUS_SESSION_BUS_ADDRESS").is_some();
         let mut command = std::process::Command::new(executable()?);
         if !spec.is_attached && has_bus && lingers(account()) {
-            // In a scope of its own, the job outlives the session and the scheduler, and gets
-            // SIGTERM at a shutdown.
-            command = std::process::Command::new("systemd-run");
-            command.args(["--user", "--scope", "--quiet"]).arg(executable()?);
+            command = in_own_scope(&executable()?);
         } else if !spec.is_attached && self.is_remote && kills_sessions(account()) {
             return Err(io::Error::other(LOGOUT_KILLS));
         }
@@ -438,6 +435,18 @@ impl Order {
         detach(command.env(SUBMISSION_VARIABLE, submission.id()));
         Ok(command)
     }
+}
+
+/// Runs a program in a scope of the user's systemd. The job then outlives the session and the
+/// scheduler, and gets SIGTERM at a shutdown.
+///
+/// By default, systemd stops a whole scope after an OOM kill in it. The runner would take that
+/// SIGTERM for a shutdown, and `--requeue` would repeat the job for ever. A delegated scope has
+/// `OOMPolicy=continue`, and unlike that property, old versions of systemd accept `Delegate`.
+fn in_own_scope(program: &Path) -> std::process::Command {
+    let mut command = std::process::Command::new("systemd-run");
+    command.args(["--user", "--scope", "--quiet", "--property=Delegate=yes"]).arg(program);
+    command
 }
 
 /// The user's `known_hosts` and `~/.ssh/config` can have the address of a worker, or its name.
