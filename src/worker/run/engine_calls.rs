@@ -111,7 +111,6 @@ fn in_words(words: &[Word], mut context: Context) -> Vec<Call> {
     let mut wrapper = None;
     for (at, word) in words.iter().enumerate() {
         let (text, program) = (&*word.text, word.program());
-        let is_assignment = text.split_once('=').is_some_and(|(name, _)| is_name(name));
         let is_script = wrapper.is_some() && text.contains(char::is_whitespace);
 
         if let Some(call) = parse(words, at, context) {
@@ -124,7 +123,7 @@ fn in_words(words: &[Word], mut context: Context) -> Vec<Call> {
             break;
         } else if is_script && context.nesting < NESTING_MAX {
             calls.extend(in_text(text, context));
-        } else if is_assignment {
+        } else if word.assigned_variable().is_some() {
             let names_gpus = text.contains("_VISIBLE_DEVICES=");
             context.has_variables &= !names_gpus || text.ends_with("={gpus}");
         } else if USER_SWITCHERS.contains(&program) {
@@ -132,7 +131,7 @@ fn in_words(words: &[Word], mut context: Context) -> Vec<Call> {
             let preserves = options.any(|word| matches!(&*word.text, "-E" | "--preserve-env"));
             context.has_variables &= preserves;
             wrapper = Some(program);
-        } else if is_shell(program) || WRAPPERS.split(' ').any(|name| name == program) {
+        } else if is_shell(program) || is_wrapper(program) {
             wrapper = Some(program);
         } else if wrapper == Some("env") {
             let clears = matches!(text, "-" | "-i" | "--ignore-environment");
@@ -148,13 +147,13 @@ fn in_words(words: &[Word], mut context: Context) -> Vec<Call> {
     calls
 }
 
-fn is_shell(program: &str) -> bool {
+pub fn is_shell(program: &str) -> bool {
     SHELLS.contains(&program.rsplit('/').next().unwrap_or_default())
 }
 
 /// Reads a file if it is a shell script. Only the argument of a shell needs no `#!` and no
 /// directory. A file that cannot be read may exist later, or on another machine.
-fn read_script(path: &str, follows_shell: bool) -> Option<String> {
+pub fn read_script(path: &str, follows_shell: bool) -> Option<String> {
     // Reading a pipe would take the script away from its shell.
     if !(follows_shell || path.contains('/')) || !fs::metadata(path).ok()?.is_file() {
         return None;
@@ -177,8 +176,8 @@ fn read_script(path: &str, follows_shell: bool) -> Option<String> {
     is_for_shell.then_some(text)
 }
 
-fn is_name(text: &str) -> bool {
-    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+pub fn is_wrapper(program: &str) -> bool {
+    WRAPPERS.split(' ').any(|name| name == program)
 }
 
 /// Returns `None` unless the word at `at` is an engine whose subcommand starts something.

@@ -42,6 +42,7 @@
 
 mod acquire;
 mod child;
+mod code;
 mod container;
 mod container_check;
 mod deadlines;
@@ -89,6 +90,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 pub use self::acquire::{Acquirer, Launch};
+pub use self::code::{Code, Source};
 pub use self::container::ContainerSource;
 pub use self::error::RunError;
 pub use self::gang::{Halt, Membership};
@@ -96,9 +98,12 @@ pub use self::holder::Grant;
 use self::holder::Holder;
 pub use self::inherited::inherited_variables;
 pub use self::machine::{Machine, ThisMachine, check_host, host};
-pub use self::program::{check_executable, names_cidfile, summary, tunnel_advice};
+pub use self::program::{
+    check_executable, names_cidfile, replace as replace_placeholders, summary, tunnel_advice,
+};
 pub use self::ranks::{MASTER_PORT, rank_name, rank_of, split_rank};
 pub use self::remains::Remains;
+pub use self::shell::Word;
 use self::signals::{Received, Sender, Signals, raise_with_default_action};
 pub use self::spec::{GrantSpec, JobSpec, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
 use self::supervisor::Supervisor;

@@ -16,6 +16,9 @@
 //! | `PORTWARDEN_NAME`, `_TOKEN`, `_WORKER`, `_ADDRESS` | the fields of the allocation |
 //! | `{address}` | the address that the cluster publishes for the ports |
 //! | `{cidfile}` | the path of a new file; a container engine writes the id of its container there |
+//! | `SPT_NOENV` | 1, unless the user has set it ([`KEEP_ENVIRONMENT_VARIABLE`]) |
+//!
+//! Doubled braces keep a placeholder as text: the program gets `{port}` for `{{port}}`.
 //!
 //! If several ports were requested under one name, the name stands for the first of them.
 //!
@@ -23,7 +26,6 @@
 //! `CUDA_VISIBLE_DEVICES`, too. So the variables for AMD stay unchanged if there is such a GPU.
 
 use std::ffi::{OsStr, OsString};
-use std::ops::Range;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
 use std::{env, io};
@@ -41,6 +43,9 @@ use super::inherited::{inherited_variables, set_by_user, with_copy};
 use crate::child::Program;
 
 const THREADS_VARIABLE: &str = "OMP_NUM_THREADS";
+/// Without this variable, the package setproctitle of vLLM and Ray overwrites the environment in
+/// `/proc`, by which the agent recognises the processes of a grant.
+const KEEP_ENVIRONMENT_VARIABLE: &str = "SPT_NOENV";
 
 /// A placeholder in an argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,11 +80,13 @@ pub fn check(command: &[OsString], claim: &v1::Claim) -> Result<(), String> {
         Placeholder::Address | Placeholder::Cidfile => true,
         Placeholder::Named(name) => ports.iter().any(|port| port.name.as_bytes() == name),
     };
-    for argument in command {
-        if !placeholders(argument).map(|(_, placeholder)| placeholder).all(is_requested) {
+    for (inside, placeholder) in command.iter().flat_map(|argument| placeholders(argument)) {
+        // The rest of the argument can be a secret.
+        if !is_requested(placeholder) {
+            let text = format!("{{{}}}", String::from_utf8_lossy(inside));
             return Err(format!(
-                "argument {argument:?} uses a port or GPU that is not requested; add it with \
-                 --port, --ports or --gpus"
+                "{text} stands for a port or GPU that is not requested; add it with --port, \
+                 --ports or --gpus, or write {{{text}}} to keep the text"
             ));
         }
     }
@@ -156,11 +163,16 @@ pub fn program(
         Placeholder::Cidfile => cidfile.map(OsString::from).unwrap_or_default(),
     };
 
+    let mut env = environment(held, all_gpus_visible, indexes);
+    if env::var_os(KEEP_ENVIRONMENT_VARIABLE).is_none() {
+        env.push((KEEP_ENVIRONMENT_VARIABLE.into(), "1".into()));
+    }
+
     let mut words = command.iter().map(|argument| fill(argument, value));
     Ok(Program {
         path: words.next().unwrap_or_default(),
         args: words.collect(),
-        env: environment(held, all_gpus_visible, indexes),
+        env,
         unset: inherited_variables(),
         instance: (held.name.clone(), held.token),
         entry: None,
@@ -218,29 +230,43 @@ fn fill(argument: &OsStr, value: impl Fn(Placeholder<'_>) -> OsString) -> OsStri
     replace(argument, |inside| placeholder(inside).map(&value))
 }
 
-/// Replaces each pair of braces in an argument for whose content `value` returns something.
+/// Replaces each pair of braces in an argument for whose content `value` returns something. If the
+/// braces are doubled, it only removes one pair of them.
 pub fn replace(argument: &OsStr, value: impl Fn(&[u8]) -> Option<OsString>) -> OsString {
     let mut filled = argument.as_bytes().to_vec();
-    for (place, inside) in in_braces(argument) {
+    for Braces { start, inside, is_doubled } in in_braces(argument) {
         if let Some(value) = value(inside) {
-            filled.splice(place, value.into_vec());
+            let text = if is_doubled { inside } else { value.as_bytes() };
+            filled.splice(start..start + inside.len() + 2, text.iter().copied());
         }
     }
     OsString::from_vec(filled)
 }
 
-fn placeholders(argument: &OsStr) -> impl Iterator<Item = (Range<usize>, Placeholder<'_>)> {
-    in_braces(argument).filter_map(|(place, inside)| Some((place, placeholder(inside)?)))
+/// Returns each placeholder with the text between its braces.
+fn placeholders(argument: &OsStr) -> impl Iterator<Item = (&[u8], Placeholder<'_>)> {
+    let single = in_braces(argument).filter(|braces| !braces.is_doubled);
+    single.filter_map(|Braces { inside, .. }| Some((inside, placeholder(inside)?)))
+}
+
+/// A pair of braces without another brace between them.
+struct Braces<'a> {
+    start: usize,
+    inside: &'a [u8],
+    /// Another pair directly encloses this one.
+    is_doubled: bool,
 }
 
 /// Finds the pairs of braces in an argument, from the last to the first. It skips `${port}`, which
 /// is meant for a shell.
-fn in_braces(argument: &OsStr) -> impl Iterator<Item = (Range<usize>, &[u8])> {
+fn in_braces(argument: &OsStr) -> impl Iterator<Item = Braces<'_>> {
     let bytes = argument.as_bytes();
     let braces = bytes.iter().positions(|byte| b"{}".contains(byte));
     braces.rev().tuple_windows().filter_map(|(end, start)| {
         let inside = bytes[start..=end].strip_prefix(b"{")?.strip_suffix(b"}")?;
-        (!bytes[..start].ends_with(b"$")).then_some((start..end + 1, inside))
+        let (before, after) = (&bytes[..start], &bytes[end + 1..]);
+        let is_doubled = before.ends_with(b"{") && after.starts_with(b"}");
+        (!before.ends_with(b"$")).then_some(Braces { start, inside, is_doubled })
     })
 }
 
@@ -251,6 +277,8 @@ fn placeholder(inside: &[u8]) -> Option<Placeholder<'_>> {
         b"gpus" => Some(Placeholder::Gpus),
         b"address" => Some(Placeholder::Address),
         b"cidfile" => Some(Placeholder::Cidfile),
+        // No port has such a name, but JavaScript and YAML have `{port: 80}`.
+        _ if inside.iter().any(u8::is_ascii_whitespace) => None,
         _ => inside.strip_prefix(b"port:").map(Placeholder::Named),
     }
 }
@@ -395,7 +423,10 @@ mod tests {
             ("{\"port\": {port}}", "{\"port\": 40001}"),
             ("{", "{"),
             ("{}{port", "{}{port"),
-            ("{{port}}", "{40001}"),
+            ("Write to {{address}} on {{port}}: {port}", "Write to {address} on {port}: 40001"),
+            ("{{{port}}} {{port:x}} {{other}}", "{{port}} {port:x} {{other}}"),
+            ("{\"a\":{\"b\":{port}}}", "{\"a\":{\"b\":40001}}"),
+            ("listen({port: 80})", "listen({port: 80})"),
             ("--cidfile={cidfile}", "--cidfile=/tmp/cid"),
             ("--host={address}", "--host=10.0.0.2"),
             ("${address}:${port:-80} $ {port}", "${address}:${port:-80} $ 40001"),
@@ -541,7 +572,10 @@ mod tests {
         assert!(check("{gpus}", &ports).unwrap_err().contains("--gpus"));
         assert!(check("{port} {port:http} {ports} {other}", &ports).is_ok());
         assert!(check("{port:htpp}", &ports).unwrap_err().contains("htpp"));
-        assert!(check("{port}", &[]).is_err());
+        let error = check("--key SECRET --port {port}", &[]).unwrap_err();
+        assert!(error.contains("write {{port}}") && !error.contains("SECRET"), "{error}");
+        assert!(check("{{port}} {{gpus}}", &[]).is_ok());
+        assert!(!names_cidfile(&["{{cidfile}}".into()]));
         assert!(check("port=80; echo ${port}", &[]).is_ok());
         let named = |name: &str| v1::PortRequest { name: name.into(), ..Default::default() };
         let rivals = [named("ray-gcs"), named(""), named("ray_gcs"), named("")];

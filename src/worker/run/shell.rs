@@ -36,6 +36,13 @@ impl Word {
     pub fn program(&self) -> &str {
         self.text.rsplit('/').next().unwrap_or_default()
     }
+
+    /// The variable to which a word such as `LR=0.1` assigns a value.
+    pub fn assigned_variable(&self) -> Option<&str> {
+        let (name, _) = self.text.split_once('=')?;
+        let is_name = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+        (is_name && !name.is_empty()).then_some(name)
+    }
 }
 
 /// Returns the words of each simple command.

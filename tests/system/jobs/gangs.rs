@@ -205,7 +205,7 @@ fn submitted_gang_is_one_job_and_is_requeued_as_a_whole() {
     assert!(text(&first.jobs("alice", "t")[0]["reason"]).starts_with("rank 1 on w"));
     settle(&first);
 
-    submit("c --time 10s --continue 1");
+    submit("c --time 10s --continue 1 --stop-delay 0s");
     first.wait_for_states("c", "failed");
     let job = first.jobs("alice", "c").remove(0);
     assert_eq!([&job["attempt"], &job["exit_code"]], [2, 124]);

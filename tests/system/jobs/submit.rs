@@ -437,23 +437,38 @@ fn label_that_contradicts_a_flag_is_refused() {
     }
 }
 
+/// The stand-in for `systemd-run` applies the rule of systemd: an OOM kill stops a scope that is
+/// not delegated.
 #[test]
-fn continue_without_time_to_save_gets_a_warning() {
+fn job_fails_once_after_an_oom_kill_in_its_scope() {
+    const SYSTEMCTL: &str = r#"#!/bin/sh
+        [ $2 = restart ] || exit 0
+        line=$(sed -n s/^ExecStart=//p ~/.local/state/portwarden/jobs/$3.service)
+        DBUS_SESSION_BUS_ADDRESS=bus setsid -f sh -c "$line" >/dev/null 2>&1"#;
+    const SYSTEMD_RUN: &str = r#"#!/bin/sh
+        export OOM_POLICY=stop
+        while [ "${1#-}" != "$1" ]; do
+            [ $1 = --property=Delegate=yes ] && OOM_POLICY=continue
+            shift
+        done
+        exec "$@""#;
     let [machine] = Machine::cluster(&[]);
-    for (flags, warns) in
-        [("--continue 1", true), ("--continue 1 --stop-delay 1m", false), ("", false)]
-    {
-        let submitted = machine.cli("alice", &format!("submit --time 1h {flags} -- true"));
-        submitted.ok();
-        assert_eq!(submitted.stderr().contains("no time to save"), warns, "{flags}");
-    }
+    machine.sh("root", "install -D /dev/null /var/lib/systemd/linger/alice").ok();
+    machine.write("root", "/run/bin/systemctl", SYSTEMCTL);
+    machine.write("root", "/run/bin/systemd-run", SYSTEMD_RUN);
+
+    let program = "sh -c 'echo $OOM_POLICY >>starts
+        [ $OOM_POLICY = stop ] && kill $PPID; kill -KILL $$'";
+    machine.cli("alice", &format!("submit train --requeue --gpus 1 -- {program}")).ok();
+    machine.wait_for_states("train", "failed");
+    assert_eq!(machine.lines("alice", "starts"), ["continue"]);
 }
 
 #[test]
 fn training_continues_behind_the_others_until_it_finishes_or_is_stopped() {
     // The program needs three attempts. It exits with 0 at SIGTERM, as soon as the file `slow` is
     // missing.
-    const TRAIN: &str = r#"--gpus 2 --time 1h -- sh -c '
+    const TRAIN: &str = r#"--gpus 2 --time 1h --stop-delay 0s -- sh -c '
         trap "echo saving; while [ -e slow ]; do sleep 0.1; done; exit 0" TERM
         echo $PORTWARDEN_NAME $PORTWARDEN_ATTEMPT | tee -a starts
         while [ $PORTWARDEN_ATTEMPT -lt 3 ]; do sleep 0.1; done'"#;
@@ -496,7 +511,7 @@ fn training_continues_behind_the_others_until_it_finishes_or_is_stopped() {
 }
 
 #[test]
-fn script_is_copied_and_input_that_would_be_lost_causes_a_warning() {
+fn script_is_copied_and_input_that_would_be_lost_is_refused() {
     let [machine] = Machine::cluster(&[]);
     let sh = |line: &str| machine.sh("alice", line);
     sh(&format!("portwarden submit first --gpus 2 -- {JOB}")).ok();
@@ -513,16 +528,17 @@ fn script_is_copied_and_input_that_would_be_lost_causes_a_warning() {
 
     let submit = "portwarden submit --gpus 1";
     let piped = sh(&format!("echo unread | {{ {submit} -- true; cat; }}"));
-    piped.refused(0, "--script -");
+    piped.refused(0, "stays with your shell");
     assert!(piped.stdout().ends_with("\nunread\n"));
     assert_eq!(sh(&format!("true | {submit} -- true")).stderr(), "");
-    sh(&format!("true | {submit} -- bash -s")).refused(0, "--script -");
+    sh(&format!("true | {submit} -- bash -s")).refused(2, "--script -");
     sh(&format!("true | {submit} --script -")).refused(2, "is empty");
-    sh(&format!("echo 'echo {{i}}' | {submit} --array 1 --script -")).refused(0, "not replaced");
-    sh("mkdir bin; echo 'echo $SLURM_ARRAY_TASK_ID' >bin/j.sh; chmod +x bin/j.sh").ok();
+    sh(&format!("echo 'echo {{i}}' | {submit} --array 1 --script -")).refused(2, "not replaced");
+    sh(r"mkdir bin; printf '#!/bin/sh\necho $SLURM_ARRAY_TASK_ID' >bin/j.sh; chmod +x bin/j.sh")
+        .ok();
     for command in ["--script bin/j.sh", "-- sh bin/j.sh", "-- j.sh"] {
         sh(&format!("PATH=$PATH:~/bin {submit} {command}"))
-            .refused(0, "use $PORTWARDEN_ARRAY_INDEX");
+            .refused(2, "use $PORTWARDEN_ARRAY_INDEX");
     }
 }
 

@@ -51,7 +51,7 @@ fn submitter_that_dies_during_the_first_attempt_has_a_standby() {
     wait_for_schedulers(&node, 0);
 
     root("allocate blocker --worker w1 --gpus 2 --bound");
-    let flags = "--anywhere --time 24h --continue 6 --requeue --array 1-2%1";
+    let flags = "--anywhere --time 24h --continue 6 --stop-delay 0s --requeue --array 1-2%1";
     submitter.cli("alice", &format!("submit week {flags} {STEP}")).ok();
     expect_starts(&node, &["1 w2"]);
 

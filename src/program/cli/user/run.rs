@@ -4,7 +4,10 @@
 //! This file turns the flags into a [`JobSpec`]. [`portwarden_run`] does the work, and
 //! `to_exit_code` maps its errors to exit codes.
 
+pub(crate) mod mistakes;
+mod program_name;
 pub(crate) mod sections;
+pub(crate) mod slurm;
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -17,13 +20,15 @@ use portwarden_jobs::{JobError, LogSettings, Plan, Spec, free_elsewhere, run_att
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{PRIVATE_LABEL, RANK_LABEL, v1};
 use portwarden_run::{
-    self as run, ContainerSource, GrantSpec, JobSpec, OnLeaseLost, Ready, RunError,
+    self as run, Code, ContainerSource, GrantSpec, JobSpec, OnLeaseLost, Ready, RunError,
 };
 use portwarden_table::{InstanceName, Millis, limits};
 use portwarden_user::names::{Named, look_up};
 use tonic::codegen::http::uri::PathAndQuery;
-use tracing::{info, warn};
+use tracing::info;
 
+use self::program_name::public_word;
+pub(crate) use self::program_name::{generated_name, program_name};
 use self::sections::{FIRST_OF_RUN, Sections as _};
 use crate::error::{NOTHING_FITS, conflict, exit_with, failure, not_granted, timed_out, usage};
 use crate::globals::Globals;
@@ -37,12 +42,12 @@ const CONFIRM_MARGIN: Duration = Duration::from_secs(60);
 const PREEMPTED: u8 = 75;
 /// The exit code after the time limit, as of timeout(1).
 const EXPIRED: u8 = 124;
+/// The exit code of a shell for a program that does not exist.
+const NO_PROGRAM: u8 = 127;
 /// The exit code after `portwarden stop`. A shell shows it for a program that SIGTERM has ended.
 pub(crate) const STOPPED: u8 = 143;
 /// A `run` that still waits after this time looks for free GPUs on other machines.
 const HINT_DELAY: Duration = Duration::from_secs(2);
-/// Length of the program's name in a generated name.
-const NAME_STEM_BYTES: usize = 32;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -95,13 +100,15 @@ for one grant, only one starts its program. The others exit with code 4, as they
 do if the grant has ended.
 
 {port}, {ports}, {port:NAME}, {gpus}, {address} and {cidfile} are replaced in
-the arguments, except after a $. The environment has PORT (the first port),
-PORTS, PORT_<NAME>, PORTWARDEN_NAME, PORTWARDEN_WORKER, PORTWARDEN_ADDRESS and
-the fencing token PORTWARDEN_TOKEN. The GPUs are in CUDA_VISIBLE_DEVICES,
-NVIDIA_VISIBLE_DEVICES and CUDA_DEVICE_ORDER (NVIDIA), or ROCR_VISIBLE_DEVICES,
-HIP_VISIBLE_DEVICES and AMD_VISIBLE_DEVICES (AMD). Set other variables before
-`portwarden`, and not after `--`. {gpus} and CUDA_VISIBLE_DEVICES have indexes,
-or UUIDs where an index could name another GPU.
+the arguments, except after a $. Write {{port}} for a literal {port}. The
+environment has PORT (the first port), PORTS, PORT_<NAME>, PORTWARDEN_NAME,
+PORTWARDEN_WORKER, PORTWARDEN_ADDRESS and the fencing token PORTWARDEN_TOKEN.
+The GPUs are in CUDA_VISIBLE_DEVICES, NVIDIA_VISIBLE_DEVICES and
+CUDA_DEVICE_ORDER (NVIDIA), or ROCR_VISIBLE_DEVICES, HIP_VISIBLE_DEVICES and
+AMD_VISIBLE_DEVICES (AMD). {gpus} and CUDA_VISIBLE_DEVICES have indexes, or
+UUIDs where an index could name another GPU. Unless you have set SPT_NOENV, it
+is 1, so that setproctitle does not hide the variables from the agent. Set other
+variables before `portwarden`, and not after `--`.
 
 PET_MASTER_PORT has a free port, which torchrun uses in place of 29500. `run`
 does not set it if you have, or if the command has an --nnodes other than 1.
@@ -287,14 +294,10 @@ pub struct JobFlags {
     )]
     unhealthy_after: Duration,
     /// Time between the notice to stop ($PORTWARDEN_STOP_FILE appears) and SIGTERM, in which a
-    /// training can save, and load balancers can remove a server (0s to 24h)
-    #[arg(
-        long,
-        value_name = "DURATION",
-        default_value = "0s",
-        value_parser = parse::duration_or_zero
-    )]
-    stop_delay: Duration,
+    /// training can save, and load balancers can remove a server (0s to 24h) [default: 0s; with
+    /// `submit --continue`, 2m]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration_or_zero)]
+    pub(crate) stop_delay: Option<Duration>,
     /// Time between SIGTERM and SIGKILL when `run` stops the program or its remaining processes (1s
     /// to 24h) [default: the quota's grace if the cluster stops the program, else 10s]
     #[arg(
@@ -342,6 +345,9 @@ async fn request_and_run(args: JobFlags, globals: Globals) -> anyhow::Result<()>
     let log = args.log(&globals);
     let mut job = to_job(args, &globals)?;
     check_executable(&job.command[0])?;
+    let code = Code::of_command(&job.command);
+    mistakes::check(&job, &code).map_err(usage)?;
+    slurm::check(&job, None, &code).map_err(usage)?;
     globals.wait_for_up(job.grant.retry_timeout()).await?;
 
     // `client.toml` may have appeared during the wait.
@@ -420,7 +426,6 @@ async fn mention_other_machines(client: Client, claim: v1::Claim) {
 pub(crate) fn to_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec> {
     let job = to_unchecked_job(args, globals)?;
     job.check_commands().map_err(usage)?;
-    mention_accelerate(&job);
     Ok(job)
 }
 
@@ -428,7 +433,8 @@ pub(crate) fn to_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpe
 fn to_unchecked_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec> {
     let confirm_within = args.claim.confirm_within;
     let anywhere = args.is_anywhere();
-    let name = args.name.unwrap_or_else(|| generated_name(&args.command[0]));
+    let program = public_word(&args.command[0]).map_err(|why| failure(NO_PROGRAM, why))?;
+    let name = args.name.unwrap_or_else(|| generated_name(program));
     let flags =
         if anywhere { args.claim } else { args.claim.or_worker(|| globals.own_worker())? };
 
@@ -436,7 +442,7 @@ fn to_unchecked_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec
     if claim.ports.is_empty() && claim.gpus.is_none() {
         claim.cpus = claim.cpus.max(1);
     }
-    claim.program = program_name(&args.command[0]);
+    claim.program = program_name(program);
     check_labels(&claim, args.private, args.nodes.is_some())?;
     if args.private {
         claim.labels.insert(PRIVATE_LABEL.into(), "true".into());
@@ -485,7 +491,7 @@ fn to_unchecked_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec
         ready_path: args.ready.map(|path| path.to_string()),
         ready_command: args.ready_command,
         unhealthy_after: (!args.unhealthy_after.is_zero()).then_some(args.unhealthy_after),
-        stop_delay: args.stop_delay,
+        stop_delay: args.stop_delay.unwrap_or_default(),
         stop_grace: args.stop_timeout,
         all_gpus_visible: args.all_gpus_visible,
     })
@@ -516,20 +522,6 @@ fn mention_gpu_index(claim: &v1::Claim) {
         output::note(&format!(
             "--gpu {index} requests the GPU with index {index}; for a number of GPUs, use --gpus"
         ));
-    }
-}
-
-/// Warns of an `accelerate launch` whose command does not name the rank of its machine.
-fn mention_accelerate(job: &JobSpec) {
-    let line = job.command.join(OsStr::new(" ")).to_string_lossy().to_lowercase();
-    if job.grant.nodes > Some(1)
-        && line.contains("accelerate launch")
-        && !line.contains("node_rank")
-    {
-        warn!(
-            "`accelerate launch` ignores the ranks of --nodes, and trains an independent copy on \
-             each machine; start the same script with `torchrun` instead"
-        );
     }
 }
 
@@ -594,24 +586,6 @@ fn equivalent_of(command: &str) -> Option<&'static str> {
         "sinfo" => "use `portwarden gpus --all`",
         _ => return None,
     })
-}
-
-/// The file name of a program, in a form that a claim accepts.
-pub(crate) fn program_name(program: &OsStr) -> String {
-    let file = Path::new(program).file_name().unwrap_or_default().to_string_lossy();
-    let mut name = file.replace(char::is_control, "?");
-    name.truncate(name.floor_char_boundary(limits::PROGRAM_MAX_BYTES));
-    name
-}
-
-/// A name such as `python3-5f3a9c01`. It has nothing of the arguments, which can contain secrets.
-pub(crate) fn generated_name(program: &OsStr) -> String {
-    let file = Path::new(program).file_name().unwrap_or_default().to_string_lossy();
-    let words = file.split(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c));
-    let words = words.map(|word| word.trim_matches(['.', '_'])).filter(|word| !word.is_empty());
-    let stem = words.collect::<Vec<_>>().join("-");
-    let stem = if stem.is_empty() { "run" } else { &stem };
-    format!("{stem:.NAME_STEM_BYTES$}-{:08x}", uuid::Uuid::new_v4().as_fields().0)
 }
 
 impl JobFlags {
@@ -687,23 +661,6 @@ mod tests {
             let error = program.try_get_matches_from_mut(&words).unwrap_err();
             let text = with_tip(error, &program, &words).to_string();
             assert_eq!(text.contains("tip: put `--` before"), has_tip, "{line}: {text}");
-        }
-    }
-
-    #[test]
-    fn generated_name_is_valid_and_has_the_program() {
-        let long = "x".repeat(300);
-        for (program, stem) in [
-            ("/usr/bin/python3.12", "python3.12"),
-            ("./_my script+.sh", "my-script-sh"),
-            ("[", "run"),
-            ("", "run"),
-            (&long, &long[..NAME_STEM_BYTES]),
-        ] {
-            let name = generated_name(OsStr::new(program));
-            let (start, random) = name.rsplit_once('-').unwrap();
-            assert_eq!((start, random.len()), (stem, 8));
-            InstanceName::parse(&name).unwrap();
         }
     }
 }

@@ -1,29 +1,35 @@
 //! `portwarden submit`: stores a job or an array, and starts the user's scheduler.
 
-mod slurm;
+mod input;
 
-use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, IsTerminal as _};
+use std::ffi::{OsStr, OsString};
+use std::fmt::Display;
+use std::io;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_jobs::{
-    Array, Dependency, INDEX, Plan, Script, Spec, may_still_run, start_standbys,
+    Array, Dependency, INDEX, Plan, SCRIPT_MAX_BYTES, Script, Spec, may_still_run, start_standbys,
 };
-use rustix::fs::{FileType, fstat};
+use portwarden_run::{Code, JobSpec, replace_placeholders};
+use portwarden_util::text;
 use serde_json::json;
 use tracing::warn;
 
 use crate::error::{conflict, usage};
 use crate::globals::Globals;
 use crate::user::run::sections::{FIRST_OF_SUBMIT, Sections as _};
-use crate::user::run::{check_executable, start_log, to_job, to_spec};
+use crate::user::run::slurm::{self, Batch};
+use crate::user::run::{check_executable, mistakes, start_log, to_job, to_spec};
 use crate::{account, output};
 
 /// The highest value of `--continue`.
 const CONTINUATIONS_MAX: u32 = 1000;
+/// The default of `--stop-delay` with `--continue`. Without time to save, each attempt would begin
+/// from scratch.
+const SAVE_DELAY: Duration = Duration::from_mins(2);
 
 #[derive(Debug, clap::Args)]
 #[group(skip)]
@@ -39,8 +45,7 @@ const CONTINUATIONS_MAX: u32 = 1000;
   portwarden submit sweep --gpus 1 --array 1-200 --anywhere \\
     -- python train.py --seed {i}
   portwarden submit eval --after sweep --gpus 1 -- python eval.py
-  portwarden submit --gpus 1 --time 24h --continue 5 --stop-delay 2m \\
-    -- python train.py
+  portwarden submit --gpus 1 --time 24h --continue 5 -- python train.py
   portwarden submit --gpus 1 --script job.sh -- --seed 7
 
 The command prints the name, such as alice/sweep, and returns. Each job runs
@@ -50,11 +55,12 @@ PYTHONUNBUFFERED is 1 unless you have set it.
 
 A job reads its files when it starts. Only the script of --script is copied now;
 it runs with the interpreter of its #! line, or else with bash. #SBATCH lines
-have no effect, and the command prints the flags that replace them.
+have no effect. If the result depends on one, such as --gres or --array, the
+command refuses the job until you pass the flag that replaces it.
 
 At its time limit, a job gets a notice: the file $PORTWARDEN_STOP_FILE appears.
-SIGTERM follows after --stop-delay, so the job can save first. With --continue,
-it then joins the end of the queue, whatever its exit code is.
+SIGTERM follows after --stop-delay. With --continue, that is 2m by default, so
+the job can save. It then joins the end of the queue, whatever its exit code is.
 PORTWARDEN_ATTEMPT is 1 at the first start, 2 at the second, and so on.
 
 `portwarden jobs` shows the jobs, `logs` their output, and `stop` ends them. You
@@ -108,13 +114,18 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     let script = args.script.as_deref().map(read_script).transpose()?;
     // The job gets the name of its script, and not that of the interpreter.
     args.run.command.splice(..0, args.script.clone().map(OsString::from));
-    let mut job = to_job(args.run, &globals)?;
-    if let Some(script) = &script {
-        job.check_script(&script.interpreter, &script.text).map_err(usage)?;
-        job.command.splice(..0, script.interpreter.clone());
-        job.may_span_machines = portwarden_run::may_span_machines(&job.command, &script.text);
+    if args.continuations > 0 {
+        args.run.stop_delay.get_or_insert(SAVE_DELAY);
     }
-    slurm::warn_of_slurm(&job.command, script.as_ref());
+    let mut job = to_job(args.run, &globals)?;
+    if let Some(Script { interpreter, text }) = &script {
+        job.check_script(interpreter, text.as_bytes()).map_err(usage)?;
+        job.command.splice(..0, interpreter.clone());
+        job.may_span_machines = portwarden_run::may_span_machines(&job.command, text.as_bytes());
+    }
+
+    let has_dependency = !args.after.is_empty() || !args.after_any.is_empty();
+    check_code(&job, script.as_ref(), args.array.is_some(), has_dependency).map_err(usage)?;
 
     let name = account::qualify(&job.grant.claim.name);
     let prefix = account::prefix();
@@ -124,10 +135,7 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     job.grant.claim.name.clone_from(&name);
 
     // An earlier job may still have to build the program.
-    if args.after.is_empty()
-        && args.after_any.is_empty()
-        && !job.command[0].to_string_lossy().contains(INDEX)
-    {
+    if !has_dependency && !job.command[0].to_string_lossy().contains(INDEX) {
         check_executable(&job.command[0])?;
     }
 
@@ -137,9 +145,7 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     spec.continuations = args.continuations;
     spec.max_fails = args.max_fails;
     spec.script = script;
-    mention_index_in_script(&spec);
     mention_script_of_ranks(&spec);
-    mention_missing_stop_delay(&spec);
     for (names, may_fail) in [(&args.after, false), (&args.after_any, true)] {
         for name in names.iter().map(|name| account::qualify(name)) {
             spec.after.push(Dependency { id: store.find(&name)?.id(), name, may_fail });
@@ -163,6 +169,8 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     plan.check(&client, &store, globals.optional_timeout()).await?;
 
     let hint = plan.hint(&client).await;
+    // The writer of a pipe has had the most time by now.
+    input::check(&plan.spec.job.command, args.script.as_deref()).map_err(usage)?;
     let here = plan.spec.origin.clone();
     let submission = plan.submit(&store, account::name())?;
     let added = std::slice::from_ref(&submission);
@@ -170,12 +178,6 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
 
     let spec = submission.spec;
     mention_index_in_code(&spec);
-    if has_unread_input(&spec.job.command) {
-        warn!(
-            "the job does not get the input of `submit`; pass a script with `--script -`, and \
-             data in a file"
-        );
-    }
     if let Some(hint) = hint {
         output::note(&hint);
     }
@@ -185,58 +187,57 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
 }
 
 fn read_script(path: &Path) -> anyhow::Result<Script> {
-    let read = match path.to_str() {
-        Some("-") => Script::read(io::stdin()),
-        _ => File::open(path)
-            .map_err(|error| format!("cannot be read: {error}"))
-            .and_then(Script::read),
+    let text = match path.to_str() {
+        Some("-") => text::read(io::stdin(), SCRIPT_MAX_BYTES),
+        _ => text::read_file(path, SCRIPT_MAX_BYTES),
     };
-    read.map_err(|why| usage(format!("--script {} {why}", path.display())))
+    let refuse = |why: &dyn Display| usage(format!("--script {} {why}", path.display()));
+    Script::parse(&text.map_err(|why| refuse(&why))?).map_err(|why| refuse(&why))
 }
 
-/// Whether stdin has data that the job will lack. Nothing is read, because the data may be that of
-/// a `while read` loop.
-///
-/// `ssh` gives every command an empty pipe. So such a pipe counts only for a command such as
-/// `bash -s` or `python -`, which would have read its program there.
-fn has_unread_input(command: &[OsString]) -> bool {
-    let stdin = io::stdin();
-    let has_data = rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0);
-    let is_pipe = fstat(&stdin).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_fifo());
-    let program = Path::new(&command[0]).file_name().unwrap_or_default().to_string_lossy();
-    let reads_program = (program.starts_with("python")
-        || matches!(&*program, "sh" | "bash" | "zsh"))
-        && command[1..].iter().all(|word| word.as_encoded_bytes().starts_with(b"-"));
-    !stdin.is_terminal() && (has_data || is_pipe && reads_program)
-}
+/// Refuses code with which the jobs would succeed, and have the wrong result.
+fn check_code(
+    job: &JobSpec,
+    script: Option<&Script>,
+    is_array: bool,
+    has_dependency: bool,
+) -> Result<(), String> {
+    let code = match script {
+        Some(script) => Code::of_script(&script.interpreter, &script.text),
+        None => Code::of_command(&job.command),
+    };
+    mistakes::check(job, &code)?;
 
-/// Warns if the jobs of an array would all do the same, because only their script has the
-/// placeholder.
-fn mention_index_in_script(spec: &Spec) {
-    let (Some(script), Some(_)) = (&spec.script, &spec.array) else { return };
-    let text = String::from_utf8_lossy(&script.text).replace("${i}", "");
-    let has_index = text.contains("PORTWARDEN_ARRAY_INDEX")
-        || spec.job.command.iter().any(|word| word.to_string_lossy().contains(INDEX));
-    if text.contains(INDEX) && !has_index {
-        warn!("{INDEX} is not replaced inside a script; use $PORTWARDEN_ARRAY_INDEX there");
+    let uses_index = code.mentions("PORTWARDEN_ARRAY_INDEX") || job.command.iter().any(has_index);
+    let is_in_script = script.is_some_and(|script| {
+        let mut lines = script.text.lines().filter(|line| !line.trim_start().starts_with('#'));
+        lines.any(has_index)
+    });
+    if is_array && is_in_script && !uses_index {
+        return Err(format!(
+            "{INDEX} is not replaced inside a script, so all jobs would do the same; use \
+             $PORTWARDEN_ARRAY_INDEX there, or pass `-- {INDEX}` as its argument"
+        ));
     }
+
+    let notes = slurm::check(job, Some(Batch { is_array, uses_index, has_dependency }), &code)?;
+    for note in notes {
+        output::note(&note);
+    }
+    Ok(())
 }
 
-/// Warns if a job that saves at the notice would begin each attempt from scratch.
-fn mention_missing_stop_delay(spec: &Spec) {
-    if spec.continuations > 0 && spec.job.stop_delay.is_zero() {
-        warn!(
-            "--continue without --stop-delay leaves no time to save, because SIGTERM comes \
-             together with the notice; unless the program saves at SIGTERM, submit it with a \
-             delay such as `--stop-delay 2m`"
-        );
-    }
+fn has_index(word: impl AsRef<OsStr>) -> bool {
+    let with = |index: &str| {
+        replace_placeholders(word.as_ref(), |inside| (inside == b"i").then(|| index.into()))
+    };
+    with("0") != with("1")
 }
 
 /// Warns that each rank runs the whole script, unless the script distinguishes the ranks.
 fn mention_script_of_ranks(spec: &Spec) {
     let (Some(script), Some(nodes @ 2..)) = (&spec.script, spec.nodes()) else { return };
-    if !String::from_utf8_lossy(&script.text).contains("NODE_RANK") {
+    if !script.text.contains("NODE_RANK") {
         warn!(
             "the whole script runs on each of the {nodes} machines, unlike under sbatch; put a \
              step that must run once into `if [ $NODE_RANK = 0 ]`, or into a job of its own"

@@ -1,11 +1,11 @@
 //! The indexes of an array, in the syntax of Slurm's `--array`.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::num::NonZero;
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::str::FromStr;
 
+use portwarden_run::replace_placeholders;
 use serde::{Deserialize, Serialize};
 
 /// Most jobs in one array. They wait on one lease, which holds 4096 requests.
@@ -51,19 +51,8 @@ fn parse_span(text: &str) -> Option<impl Iterator<Item = u32>> {
 
 /// Replaces the placeholder for the index, except in a shell's `${i}`. `{{i}}` stands for a literal
 /// `{i}`.
-pub fn with_index(word: &OsString, index: u32) -> OsString {
-    let index = index.to_string();
-    let replacements = [("${i}", "${i}"), ("{{i}}", INDEX), (INDEX, &index)];
-    let mut filled = Vec::new();
-    let mut rest = word.as_bytes();
-    while !rest.is_empty() {
-        let found = replacements.iter().find(|(from, _)| rest.starts_with(from.as_bytes()));
-        let (length, text) =
-            found.map_or((1, &rest[..1]), |(from, to)| (from.len(), to.as_bytes()));
-        filled.extend(text);
-        rest = &rest[length..];
-    }
-    OsString::from_vec(filled)
+pub fn with_index(word: &OsStr, index: u32) -> OsString {
+    replace_placeholders(word, |inside| (inside == b"i").then(|| index.to_string().into()))
 }
 
 #[cfg(test)]
@@ -82,6 +71,7 @@ mod tests {
 
     #[test]
     fn index_is_replaced_except_in_a_shell_variable_or_double_braces() {
-        assert_eq!(with_index(&"{i}/{port}-{i} ${i} {{i}}".into(), 12), "12/{port}-12 ${i} {i}");
+        assert_eq!(with_index("{i}/{port}-{i} ${i} {{i}}".as_ref(), 12), "12/{port}-12 ${i} {i}");
+        assert_eq!(with_index("{{port}}".as_ref(), 12), "{{port}}");
     }
 }

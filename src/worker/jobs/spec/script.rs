@@ -4,10 +4,9 @@
 //! The command of such a job names the interpreter, because a home directory may forbid the
 //! execution of its files.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Read, Write as _};
-use std::os::unix::ffi::OsStrExt as _;
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
@@ -28,28 +27,30 @@ pub struct Script {
     pub interpreter: Vec<OsString>,
     /// The text has a file of its own, so it is empty in a submission that was read from the store.
     #[serde(skip)]
-    pub text: Vec<u8>,
+    pub text: String,
 }
 
 impl Script {
-    /// Reads a script to its end. An error is the end of a sentence that begins with the script's
-    /// name.
-    pub fn read(source: impl Read) -> Result<Script, String> {
-        let mut text = Vec::new();
-        let read = source.take(SCRIPT_MAX_BYTES + 1).read_to_end(&mut text);
-        read.map_err(|error| format!("cannot be read: {error}"))?;
+    /// Parses a text that `portwarden_util::text` has read. An error is the end of a sentence that
+    /// begins with the script's name.
+    pub fn parse(text: &str) -> Result<Script, &'static str> {
+        // Without `#!`, blank lines stay, so that errors have the line numbers of the original.
+        let text = Some(text.trim_start()).filter(|rest| rest.starts_with("#!")).unwrap_or(text);
+        let first_line = text.split('\n').next().unwrap_or_default();
+        let mut header =
+            text.lines().map(str::trim).take_while(|line| line.is_empty() || line.starts_with('#'));
 
-        let first_line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
-        if text.len() as u64 > SCRIPT_MAX_BYTES {
-            return Err(format!("has more than {SCRIPT_MAX_BYTES} bytes"));
-        } else if text.trim_ascii().is_empty() {
-            return Err("is empty".into());
-        } else if first_line.contains(&0) {
-            return Err("is a binary file; put a program after `--`".into());
-        } else if first_line.ends_with(b"\r") {
-            return Err("has the line ends of Windows; convert it with `dos2unix`".into());
+        if text.trim().is_empty() {
+            Err("is empty")
+        } else if first_line.contains('\0') {
+            Err("is a binary file; put a program after `--`")
+        } else if first_line.contains('\r') {
+            Err("has a carriage return in its first line; save it with the line ends of Unix")
+        } else if !text.starts_with("#!") && header.any(|line| line.starts_with("#!/")) {
+            Err("has a comment before its `#!` line, which disables that line; move it to the top")
+        } else {
+            Ok(Script { interpreter: interpreter(first_line), text: text.into() })
         }
-        Ok(Script { interpreter: interpreter(first_line), text })
     }
 
     /// Stores the copy durably.
@@ -57,7 +58,7 @@ impl Script {
         let path = dir.join(COPY);
         let write = || {
             let mut file = File::options().write(true).create_new(true).mode(0o700).open(&path)?;
-            file.write_all(&self.text)?;
+            file.write_all(self.text.as_bytes())?;
             file.sync_all()
         };
         write().map_err(files::at(&path))
@@ -73,13 +74,12 @@ impl Script {
 
 /// Splits a `#!` line as Linux does: into a program, and at most one argument, which can contain
 /// spaces.
-fn interpreter(first_line: &[u8]) -> Vec<OsString> {
-    let line = first_line.strip_prefix(b"#!").unwrap_or_default().trim_ascii();
+fn interpreter(first_line: &str) -> Vec<OsString> {
+    let line = first_line.strip_prefix("#!").unwrap_or_default().trim();
     if line.is_empty() {
         return vec![DEFAULT_INTERPRETER.into()];
     }
-    let words = line.splitn(2, u8::is_ascii_whitespace);
-    words.map(|word| OsStr::from_bytes(word.trim_ascii()).into()).collect()
+    line.splitn(2, [' ', '\t']).map(|word| word.trim().into()).collect()
 }
 
 #[cfg(test)]
@@ -92,18 +92,22 @@ mod tests {
             ("echo", &["bash"][..]),
             ("#!\necho", &["bash"]),
             ("#!/bin/sh\necho a b", &["/bin/sh"]),
+            ("\n \n  #!/bin/bash -e\nfalse", &["/bin/bash", "-e"]),
             ("#! /usr/bin/env \t-S python3 -u \n", &["/usr/bin/env", "-S python3 -u"]),
         ] {
-            assert_eq!(Script::read(text.as_bytes()).unwrap().interpreter, expected, "{text}");
+            assert_eq!(Script::parse(text).unwrap().interpreter, expected, "{text}");
         }
     }
 
     #[test]
     fn script_that_cannot_work_is_refused() {
-        for (text, why) in [(" \n", "empty"), ("\x7fELF\0", "binary"), ("true\r\n", "Windows")] {
-            assert!(Script::read(text.as_bytes()).unwrap_err().contains(why), "{text:?}");
+        for (text, why) in [
+            (" \n", "empty"),
+            ("\x7fELF\0", "binary"),
+            ("#!/bin/sh\rtrue\r", "carriage return"),
+            ("# Copyright\n#!/bin/sh -e\n", "comment before"),
+        ] {
+            assert!(Script::parse(text).unwrap_err().contains(why), "{text:?}");
         }
-        Script::read(io::repeat(b'#').take(SCRIPT_MAX_BYTES)).unwrap();
-        assert!(Script::read(io::repeat(b'#')).unwrap_err().contains("more than"));
     }
 }

@@ -134,10 +134,15 @@ impl HealthCheck {
         wait_for_success(|| self.check(), self.probe.pauses().until_ready, log).await;
     }
 
-    /// Describes why the program is not ready yet, as in `/health: 503 Service Unavailable`.
+    /// Describes why the program is not ready yet, as in `--ready: 503 Service Unavailable`. Every
+    /// user can read that in the table, so it lacks the path, which may contain an API key.
     pub fn why_not_ready(&self) -> String {
+        let flag = match self.probe {
+            Probe::Http { .. } => "--ready",
+            Probe::Command(_) => "--ready-command",
+        };
         let failure = self.start_failure.lock();
-        format!("{}: {}", self.probe.name(), failure.as_deref().unwrap_or("no response"))
+        format!("{flag}: {}", failure.as_deref().unwrap_or("no response"))
     }
 
     /// Keeps the mark of a ready program up to date. A later call continues with the last verdict.
