@@ -2585,6 +2585,28 @@ components:
         - `GRANTED`: All allocations of the request exist.
         - `ENDED`: The request was cancelled or stopped, one of its leases has ended, or another allocation has filled its slot. Or one of its allocations has ended, lingers or was taken over.
         - `UNKNOWN`: The cluster has no record of the request, as after a restore from a backup. Call Cancel, and submit the request again with new uids.
+    BackupPlace:
+      type: object
+      description: The place of the scheduled backups of one member.
+      required:
+      - member
+      - dir
+      - mountPoint
+      - onDataDisk
+      properties:
+        member:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        dir:
+          type: string
+          description: The directory, as an absolute path without symbolic links.
+        mountPoint:
+          type: string
+          description: The mount point of the file system that has the directory.
+        onDataDisk:
+          type: boolean
+          description: The data directory of the member is on the same file system, so one failure can destroy both.
     BatchCommand:
       type: object
       additionalProperties: false
@@ -4582,7 +4604,9 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
-          description: The GPUs of READY workers that have no holder, kept place, quarantine or foreign process. The queue may have reserved them.
+          description: |-
+            The GPUs of READY workers that have no holder, kept place, quarantine or foreign process, and are not reserved for a
+            waiting request.
         waiting:
           format: uint64
           pattern: ^[0-9]+$
@@ -5040,7 +5064,7 @@ components:
         - `LARGE_MESSAGES_LOST`: Small messages arrive between some members, and large ones do not. The usual cause is a wrong MTU.
         - `MEMBER_LACKS_CPU`: The member has waited for a processor for a third of the last 10 s.
         - `MEMBER_TABLE_DIFFERS`: The member is down, and its table differed from those of the others. A node exits in that case.
-        - `BACKUP_FAILS`: The last scheduled backup of the member has failed, or hangs. The problem has `concerns_table`.
+        - `BACKUP_FAILS`: The last scheduled backup of the member has failed or hangs, or its mount is missing. The problem has `concerns_table`.
         - `WORKER_LOST`: The agent of the worker does not report.
         - `WORKER_UNVERIFIED`: Nobody has checked the worker since a restore.
         - `AGENT_CANNOT_OBSERVE`: The agent reports, but cannot observe its host or a part of it.
@@ -6182,6 +6206,7 @@ components:
       - caller
       - callerRole
       - problemDetails
+      - backups
       properties:
         clusterId:
           type: string
@@ -6263,6 +6288,13 @@ components:
             $ref: '#/components/schemas/Problem'
           type: array
           description: The same problems in the same order, for programs.
+        backups:
+          items:
+            $ref: '#/components/schemas/BackupPlace'
+          type: array
+          description: |-
+            Where the members write their scheduled backups. A member is missing if it writes none, cannot use its directory,
+            or has not responded.
     Stop:
       type: object
       description: The mark of an allocation whose instance was asked to end. It is never removed.
