@@ -35,6 +35,7 @@
 //!   does not register the worker again.
 
 mod drift;
+mod early_releases;
 mod enforcement;
 mod error;
 mod findings;
@@ -71,6 +72,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Code;
 use tracing::{info, warn};
 
+use self::early_releases::EarlyReleases;
 pub use self::error::AgentError;
 use self::grant_search::GrantSearch;
 use self::idle::IdlePeriods;
@@ -124,6 +126,7 @@ pub struct Agent {
     seen_open: Arc<Mutex<SeenOpen>>,
     slow_gpus: Arc<Mutex<SlowGpus>>,
     grant_search: Arc<Mutex<GrantSearch>>,
+    early_releases: Arc<Mutex<EarlyReleases>>,
     /// The lost grants in the last report.
     lost_grants: Vec<v1::ShownGrant>,
     idle_periods: IdlePeriods,
@@ -176,6 +179,7 @@ impl Agent {
             seen_open: Arc::default(),
             slow_gpus: Arc::default(),
             grant_search: Arc::default(),
+            early_releases: Arc::default(),
             lost_grants: Vec::new(),
             idle_periods: IdlePeriods::default(),
             leftover_memory: LeftoverMemory::default(),
@@ -500,6 +504,7 @@ impl Agent {
         let seen_open = self.seen_open.clone();
         let slow_gpus = self.slow_gpus.clone();
         let grant_search = self.grant_search.clone();
+        let early_releases = self.early_releases.clone();
         let follows_driver = !self.lists_gpus();
 
         // The cost of the report grows with the allocations, so it is built outside the async
@@ -515,12 +520,14 @@ impl Agent {
                 slow_gpus.lock().accept_answers(look, &known, &ended);
             }
             let found = grant_search.lock().run(&*host, &known, &mut seen)?;
-            let report = v1::ReportRequest {
+            let expected = early_releases.lock().search(&*host, &known, &seen_open.lock())?;
+            let mut report = v1::ReportRequest {
                 shown: found.shown,
                 lost: found.lost,
                 may_miss_lost: found.may_miss_lost,
                 ..sample::report(&kernel, &known, &plan, &seen, &mut seen_open.lock())
             };
+            early_releases::add_ports(expected, &mut report);
             Ok((kernel, seen, report))
         });
         let (kernel, seen, mut report) = match sampled.await.map_err(io::Error::other).flatten() {

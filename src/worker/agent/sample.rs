@@ -118,6 +118,10 @@ struct PortUse {
 pub struct SeenOpen(BTreeSet<(u64, u16)>);
 
 impl SeenOpen {
+    pub fn has_port_of(&self, held: &v1::Allocation) -> bool {
+        held.port_numbers().into_iter().any(|number| self.0.contains(&(held.first_token, number)))
+    }
+
     /// Adds the ports that are in use now. Returns the names of the allocations that had a port in
     /// use before, and have none now.
     fn newly_closed(&mut self, view: &WorkerView, in_use: &BTreeMap<u16, PortUse>) -> Vec<String> {
@@ -400,7 +404,7 @@ mod tests {
         let worker = v1::Worker { ranges: vec![range(20000, 20009)], ..Default::default() };
         let worker = Some(worker);
         let allocations = allocations.into_iter().map(|(name, held)| (name, held.into())).collect();
-        WorkerView { revision: 41, worker, allocations, last_release: 0 }
+        WorkerView { revision: 41, worker, allocations, ..Default::default() }
     }
 
     fn tcp(port: u16, state: SocketState, pids: &[u32]) -> (Socket, BTreeSet<u32>) {

@@ -9,7 +9,7 @@
 //! the allocations. The copy omits the labels that the agent does not use, because they are most of
 //! the size that a user can choose.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +27,8 @@ use tracing::{info, warn};
 
 /// Pause before a new listing after a failure.
 const RELIST_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum length of [`WorkerView::ended`]. It only has to cover the time between two samples.
+pub const ENDED_MAX: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct WorkerView {
@@ -39,6 +41,9 @@ pub struct WorkerView {
     /// The revision of the last release in the watch after which an allocation lingers; 0 if there
     /// was none.
     pub last_release: u64,
+    /// The last allocations with ports that have ended, and whose holders start their programs
+    /// themselves. Each has the revision of its end.
+    pub ended: VecDeque<(u64, Arc<v1::Allocation>)>,
 }
 
 impl WorkerView {
@@ -96,7 +101,7 @@ impl WorkerView {
 
     /// Returns the allocation of the event, and whether it has ended.
     fn apply(&mut self, mut event: v1::WatchEvent) -> Option<(Arc<v1::Allocation>, bool)> {
-        let changed = event.allocation.take();
+        let (changed, revision) = (event.allocation.take(), event.revision);
         apply_event(&mut self.worker, event);
 
         let (name, held) = entry(changed?);
@@ -108,10 +113,22 @@ impl WorkerView {
 
         if has_ended {
             self.allocations.remove(&name);
+            self.remember_end(revision, &held);
         } else {
             self.allocations.insert(name, held.clone());
         }
         Some((held, has_ended))
+    }
+
+    /// A hold is left out, because each later command of its shell has its variables.
+    fn remember_end(&mut self, revision: u64, held: &Arc<v1::Allocation>) {
+        if held.ports.is_empty() || held.runner.is_some() || held.is_hold() {
+            return;
+        }
+        if self.ended.len() == ENDED_MAX {
+            self.ended.pop_front();
+        }
+        self.ended.push_back((revision, held.clone()));
     }
 }
 
@@ -155,7 +172,7 @@ async fn follow_from_listing(
         enforcer.relist(items.iter().map(|(_, held)| held.clone()).collect()).await;
     }
     let allocations = items.into_iter().collect();
-    shown.send_replace(WorkerView { revision, worker, allocations, last_release: 0 });
+    shown.send_replace(WorkerView { revision, worker, allocations, ..Default::default() });
 
     let from_revision = revision + 1;
     let worker = name.into();
