@@ -23,7 +23,7 @@ use crate::runner::{self, Args};
 
 /// The bugs that the simulation rarely or never finds, each with a filter for the tests to try
 /// first.
-const NOT_SIMULATED: [(Bug, &str); 14] = [
+const NOT_SIMULATED: [(Bug, &str); 18] = [
     (Bug::RecoveredEarly, "stale_read_after_restart"),
     (Bug::WipedNodeVotes, "wiped_node_is_refused"),
     (Bug::MoveWithOldSelfAlive, "copy_is_refused_while_the_original_runs"),
@@ -38,6 +38,10 @@ const NOT_SIMULATED: [(Bug, &str); 14] = [
     (Bug::NeedlessVictims, "large_gang_can_preempt"),
     (Bug::DependsOnProcess, "follower_that_differs"),
     (Bug::OutdatedFreeIndex, "divergence::"),
+    (Bug::LateSettingApplied, "late_settings::"),
+    (Bug::LostGrantIgnored, "lost_grant_is_withheld"),
+    (Bug::ShownGrantIgnored, "loads_beyond_its_confirm_deadline"),
+    (Bug::WrongClusterGrants, "wrong_cluster::"),
 ];
 
 /// The test targets that run for a bug that no seed finds, as an argument of `cargo test`.

@@ -89,6 +89,8 @@ fn other_commands() -> Vec<Command> {
         make::for_good(make::release("a", Token(7))),
         make::for_good(make::stop("a", Token(7), "r")),
         make::succeed("web.a", Token(7), server("web.b", "w"), LeaseId(8), -1),
+        make::set_team("@t", &[]).guarded(portwarden_table::Guard { call: 7, seen: 8 }),
+        Command::ConfirmCredentials { names: Some(vec!["a".into()]) },
     ]
 }
 

@@ -243,6 +243,8 @@ struct Shared {
     request_ids: RequestIds,
     /// The newest revision in any response; 0 before the first response.
     revision: AtomicU64,
+    /// The last number of a setting that a node has sent, for the guards of further ones.
+    seen_setting: AtomicU64,
     /// The claims whose withdrawal the cluster has not acknowledged yet, by their slot or name.
     withdrawals: Mutex<BTreeMap<String, Vec<v1::ClaimId>>>,
 }
@@ -363,6 +365,7 @@ impl Client {
             rng: Mutex::new(rng),
             request_ids: RequestIds::new(options.seed),
             revision: AtomicU64::new(0),
+            seen_setting: AtomicU64::new(0),
             withdrawals: Default::default(),
         };
         Ok(Client { shared: Arc::new(shared), timeout: options.timeout, fails_fast: false })

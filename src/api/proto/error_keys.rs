@@ -43,6 +43,7 @@ pub const RESERVED_FOR: &str = "reserved_for";
 pub const RESERVED_FOR_SLOT: &str = "reserved_for_slot";
 pub const REVISION: &str = "revision";
 pub const SEARCH_LIMIT: &str = "search_limit";
+pub const SEEN: &str = "seen";
 pub const SHARED_WITH: &str = "shared_with";
 pub const TICKET: &str = "ticket";
 pub const TOKEN: &str = "token";

@@ -121,6 +121,10 @@ pub mod batch {
 /// successors serve the request.
 pub const CLUSTER_HEADER: &str = "portwarden-cluster";
 
+/// The header with the last number of a setting that the client has received; at first 0. With an
+/// `x-request-id` that only the attempts of one call share, it guards against their late copies.
+pub const SEEN_HEADER: &str = "portwarden-seen";
+
 /// The header with the ids of replaced clusters, separated by commas. A cluster lists its
 /// predecessors in each response, and refuses a request that lists the cluster itself.
 pub const REPLACED_HEADER: &str = "portwarden-replaced";

@@ -61,6 +61,14 @@ impl MethodInfo {
         !matches!(self.effect, Effect::Read)
     }
 
+    /// Returns false if no request of this method needs the header
+    /// [`SEEN_HEADER`](crate::SEEN_HEADER). The frequent writes are left out, because they have a uid
+    /// or a token instead.
+    pub fn takes_guard(self) -> bool {
+        let frequent = [ALLOCATE.info.path, ENSURE.info.path, RELEASE.info.path, BATCH.info.path];
+        self.writes() && !frequent.contains(&self.path)
+    }
+
     pub const fn is_urgent(self) -> bool {
         matches!(self.priority, Priority::Urgent)
     }
@@ -201,6 +209,8 @@ methods! {
         BootstrapTokenRequest => CreateTokenResponse;
     TOKEN_REVOKE: Idempotent, Urgent, Admin, "Tokens/Revoke",
         RevokeTokenRequest => RevokeTokenResponse;
+    CREDENTIALS_CONFIRM: Idempotent, Normal, Bootstrap, "Tokens/Confirm",
+        ConfirmCredentialsRequest => ConfirmCredentialsResponse;
     TOKEN_LIST: Read, Normal, Admin, "Tokens/List", ListTokensRequest => ListTokensResponse;
 }
 

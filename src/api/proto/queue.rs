@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use crate::v1::{Allocation, Claim, ClaimId, WaitingRequest};
+use prost::Message as _;
+
+use crate::v1::{Allocation, Claim, ClaimId, Quota, WaitingRequest};
 
 impl From<&Claim> for ClaimId {
     fn from(claim: &Claim) -> ClaimId {
@@ -13,6 +15,14 @@ impl From<&Claim> for ClaimId {
 impl From<&Allocation> for ClaimId {
     fn from(held: &Allocation) -> ClaimId {
         ClaimId { name: held.name.clone(), uid: held.uid.clone() }
+    }
+}
+
+impl Quota {
+    /// Returns these limits, and those of `other` where there are none.
+    pub fn or(self, mut other: Quota) -> Quota {
+        other.merge(&*self.encode_to_vec()).expect("an encoded message is valid");
+        other
     }
 }
 

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use portwarden_identity::CertificateId;
 use portwarden_listener::connections::Caller;
 use portwarden_server::{Deadline, Node};
-use portwarden_table::TokenHash;
+use portwarden_table::{Credential, Guard, TokenHash};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -88,12 +88,18 @@ pub struct Context {
     pub caller: Caller,
     /// The certificate that has identified the caller. The leader checks it again.
     pub certificate: Option<CertificateId>,
+    pub guard: Option<Guard>,
     pub deadline: Deadline,
 }
 
 impl Context {
     /// The context of a request of the node itself, or of a caller that the node did not identify.
     pub fn unchecked(deadline: Deadline) -> Context {
-        Context { caller: Caller::Unchecked, certificate: None, deadline }
+        Context { caller: Caller::Unchecked, certificate: None, guard: None, deadline }
+    }
+
+    /// The kind of credential that the caller has shown, if it is no Unix user.
+    pub(crate) fn credential(&self) -> Credential {
+        if self.certificate.is_some() { Credential::Certificate } else { Credential::Token }
     }
 }

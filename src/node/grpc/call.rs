@@ -6,7 +6,8 @@
 //! 2. The role of the caller allows the method.
 //! 3. The request is valid, and the caller may send it.
 //! 4. The access token of the caller has not been revoked.
-//! 5. The cluster has the feature level that the request needs.
+//! 5. An [unconfirmed](super::unconfirmed) caller needs no rights of an operator for the method.
+//! 6. The cluster has the feature level that the request needs.
 //!
 //! A call with a large response first waits for the permit of its caller, and is parsed only then.
 //!
@@ -18,9 +19,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 
 use portwarden_listener::connections::Caller;
+use portwarden_proto::SEEN_HEADER;
 use portwarden_proto::methods::MethodInfo;
 use portwarden_server::{Deadline, RETRY_AFTER};
-use portwarden_table::{FEATURE_LEVEL_MIN, Refusal};
+use portwarden_table::{FEATURE_LEVEL_MIN, Guard, Invalid, Refusal};
 use prost::bytes::Bytes;
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
@@ -46,6 +48,7 @@ pub(super) struct Call {
     pub address: Option<SocketAddr>,
     pub arrived: Instant,
     pub deadline: Deadline,
+    pub guard: Option<Guard>,
     /// Set if the response can be large.
     pub large_response: OnceLock<LargeResponse>,
 }
@@ -57,7 +60,12 @@ impl Call {
         arrived: Instant,
         deadline: Deadline,
     ) -> Call {
-        Call { identity, address, arrived, deadline, large_response: OnceLock::new() }
+        Call { identity, address, arrived, deadline, guard: None, large_response: OnceLock::new() }
+    }
+
+    pub fn context(&self) -> Context {
+        let Authenticated { caller, certificate, .. } = self.identity.clone();
+        Context { caller, certificate, guard: self.guard, deadline: self.deadline }
     }
 
     /// Counts this call against the limit of its caller on large responses.
@@ -112,13 +120,13 @@ impl Api {
             }
 
             let route = parsed.route();
+            let context = call.context();
             if route != Route::Local {
                 self.check_token(&call.identity, deadline).await?;
+                self.check_confirmed(method, &context).await?;
                 self.check_feature_level(parsed.feature_level(), deadline).await?;
             }
 
-            let certificate = call.identity.certificate.clone();
-            let context = Context { caller: caller.clone(), certificate, deadline };
             let run_locally = || parsed.run(state, &context);
             match route {
                 Route::Leader => self.dispatch(method, message, &run_locally, &context).await,
@@ -171,6 +179,7 @@ impl Api {
             let stream = start.await?;
             // `start` catches up with the leader, so this node may have applied a revocation of the
             // credential meanwhile.
+            self.check_confirmed(method, &call.context()).await?;
             self.check_valid(&call.identity).map(|()| stream)
         });
         self.admit(method, false, call, run).await
@@ -220,8 +229,7 @@ impl Api {
 
     /// Returns the caller's `x-request-id`, or a new id that is unique in this process.
     pub(super) fn request_id(&self, headers: &HeaderMap) -> String {
-        let given = headers.get(REQUEST_ID).and_then(|value| value.to_str().ok());
-        match given.filter(|id| !id.is_empty() && id.len() <= REQUEST_ID_MAX_BYTES) {
+        match given_request_id(headers) {
             Some(id) => id.to_string(),
             None => {
                 let number = self.inner.next_request.fetch_add(1, Ordering::Relaxed);
@@ -229,6 +237,24 @@ impl Api {
             }
         }
     }
+}
+
+fn given_request_id(headers: &HeaderMap) -> Option<&str> {
+    let given = headers.get(REQUEST_ID)?.to_str().ok();
+    given.filter(|id| !id.is_empty() && id.len() <= REQUEST_ID_MAX_BYTES)
+}
+
+/// Returns the guard in the headers of a request, if its method can set a value.
+pub(super) fn guard_of(method: MethodInfo, headers: &HeaderMap) -> Result<Option<Guard>, Status> {
+    let Some(seen) = headers.get(SEEN_HEADER).filter(|_| method.takes_guard()) else {
+        return Ok(None);
+    };
+
+    let seen = String::from_utf8_lossy(seen.as_bytes());
+    let invalid = |limit| errors::invalid(Invalid::new(SEEN_HEADER, &seen, limit));
+    let number = seen.parse().map_err(|_| invalid("a number"))?;
+    let id = given_request_id(headers).ok_or_else(|| invalid("absent without an x-request-id"))?;
+    Ok(Some(Guard::new(id, number)))
 }
 
 /// Checks that the role of a caller allows a method.

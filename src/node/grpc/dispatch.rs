@@ -20,7 +20,7 @@ use futures::future::BoxFuture;
 use portwarden_proto::Reason;
 use portwarden_proto::methods::MethodInfo;
 use portwarden_server::request_trace::{self, Stage};
-use portwarden_server::{CallError, Deadline, ForwardError, NodeId};
+use portwarden_server::{CallError, Deadline, ForwardError, NodeId, Sender};
 use prost::bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
@@ -198,16 +198,12 @@ impl Api {
         context: &Context,
     ) -> Attempt {
         tracing::debug!(to, "forwarding the request");
-        let caller = context.caller.principal();
-        let certificate = context.certificate.as_ref();
-        let sent = self.inner.node.forward(
-            to,
-            method.path,
-            request,
-            caller,
-            certificate,
-            context.deadline,
-        );
+        let sender = Sender {
+            caller: context.caller.principal().cloned(),
+            certificate: context.certificate.clone(),
+            guard: context.guard,
+        };
+        let sent = self.inner.node.forward(to, method.path, request, sender, context.deadline);
         Attempt::forwarded(method, to, sent.await)
     }
 }

@@ -235,6 +235,12 @@ pub fn refusal(refusal: Refusal) -> Status {
         Refusal::MachineTaken(name) => already_exists("machine", name.as_str()),
         Refusal::Bootstrapped => precondition(Precondition::Bootstrapped, "cluster"),
         Refusal::NeedsFeatureLevel { .. } => precondition(Precondition::FeatureLevel, "cluster"),
+        Refusal::OutdatedSetting { last } => {
+            let facts = metadata([(keys::SEEN, last.to_string())]);
+            with_facts(Code::Aborted, text, Reason::OutdatedSetting, facts)
+        }
+        Refusal::ReplacedSetting => precondition(Precondition::Version, "setting"),
+        Refusal::NoAccessToken(name) => not_found("token", name),
         Refusal::LeaseFull { lease, limit } => capacity(
             text,
             metadata([(keys::LEASE, lease.to_string()), (keys::LIMIT, limit.to_string())]),

@@ -46,6 +46,7 @@ mod telemetry;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod unconfirmed;
 mod unknown_fields;
 
 pub use address::check_host_port;

@@ -45,7 +45,7 @@ use super::account::Account;
 use super::affinity;
 use super::authentication::Authenticated;
 use super::bodies::{CallBudget, EndingBody, count_error};
-use super::call::Call;
+use super::call::{Call, guard_of};
 use super::deadline::timeout_of;
 use super::handler::Handler;
 use super::json::{self, WebAccess};
@@ -269,10 +269,11 @@ impl Router {
         &self,
         protocol: Protocol,
         handler: &Handler<Services>,
-        call: Call,
+        mut call: Call,
         budget: &CallBudget,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
+        call.guard = guard_of(handler.method, request.headers())?;
         let api = &self.services.api;
         let path = handler.method.path;
         let is_batch = path == methods::BATCH.info.path;

@@ -212,7 +212,7 @@ impl Server {
         let request = encode(&request);
         let deadline = Instant::now() + DEFAULT_TIMEOUT;
         let response =
-            self.services.call(method.info.path, request, "", Some(caller.clone()), None, deadline);
+            self.services.call(method.info.path, request, "", caller.clone().into(), deadline);
         Res::decode(response.await?).map_err(|error| Status::internal(error.to_string()))
     }
 

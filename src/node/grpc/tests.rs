@@ -12,7 +12,7 @@ use portwarden_proto::v1::batch_command::Command as BatchCommand;
 use portwarden_proto::v1::batch_result::Answer;
 use portwarden_proto::v1::name_taken::Difference;
 use portwarden_proto::{KEEP_ALIVE_LEASES_MAX, Reason, methods, v1};
-use portwarden_server::{CallError, ForwardError, LocalCalls as _};
+use portwarden_server::{CallError, ForwardError, LocalCalls as _, Sender};
 use portwarden_table::{
     self as table, Command, Invalid, LeaseId, Millis, Origin, Refusal, Revision, apply, limits,
 };
@@ -743,7 +743,7 @@ fn with_unknown_field(method: MethodInfo, fields: &[&str]) -> Bytes {
 async fn only_requests_for_a_grant_refuse_unknown_fields() {
     let services = services().await;
     let send = async |method: MethodInfo, request| {
-        services.call(method.path, request, "id", None, None, Instant::now() + TIMEOUT).await
+        services.call(method.path, request, "id", Sender::default(), Instant::now() + TIMEOUT).await
     };
     let valid = v1::AllocateRequest { claims: vec![claim("b")], ..Default::default() };
     let command = v1::BatchCommand { command: Some(BatchCommand::Allocate(valid.clone())) };
@@ -805,15 +805,16 @@ async fn forwarded_call_is_not_forwarded_again() {
     let deadline = Instant::now() + TIMEOUT;
     let path = methods::GET.info.path;
     let request = Bytes::from(get("a").encode_to_vec());
-    let answer = services.call(path, request.clone(), "id", None, None, deadline).await.unwrap();
+    let answer =
+        services.call(path, request.clone(), "id", Sender::default(), deadline).await.unwrap();
     let response = v1::GetResponse::decode(answer).unwrap();
     assert_eq!(response.allocation.unwrap().name, "a");
 
     let follower = TestNode::without_leader().await.services;
-    let status = follower.call(path, request, "id", None, None, deadline).await.unwrap_err();
+    let status = follower.call(path, request, "id", Sender::default(), deadline).await.unwrap_err();
     assert!(errors::has_reason(&status, Reason::NotLeader));
     let invalid = Bytes::from_static(b"\xff");
-    let status = services.call(path, invalid, "id", None, None, deadline).await.unwrap_err();
+    let status = services.call(path, invalid, "id", Sender::default(), deadline).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
 }
 
@@ -825,7 +826,7 @@ async fn each_unary_method_has_a_handler() {
     let streams = [methods::WATCH.info, methods::SNAPSHOT.info];
     for method in methods::ALL {
         let error =
-            services.call(method.path, Bytes::new(), "id", None, None, deadline).await.err();
+            services.call(method.path, Bytes::new(), "id", Sender::default(), deadline).await.err();
         let has_handler = error.is_none_or(|status| status.code() != Code::Unimplemented);
         assert_eq!(has_handler, !streams.contains(method), "{}", method.path);
     }
@@ -1187,7 +1188,7 @@ async fn newest_revision_is_no_method_for_clients() {
     assert!(services::handler(path).is_none());
     services()
         .await
-        .call(path, Bytes::new(), "id", None, None, Instant::now() + TIMEOUT)
+        .call(path, Bytes::new(), "id", Sender::default(), Instant::now() + TIMEOUT)
         .await
         .unwrap();
 }
@@ -1210,8 +1211,13 @@ async fn revoked_certificate_gets_no_page_of_a_forwarded_listing() {
             fingerprint: Default::default(),
         };
         let request = crate::handler::encode(&list(token));
-        let page =
-            services.call(methods::LIST.info.path, request, "id", None, Some(revoked), deadline);
+        let page = services.call(
+            methods::LIST.info.path,
+            request,
+            "id",
+            Sender { certificate: Some(revoked), ..Sender::default() },
+            deadline,
+        );
         assert_eq!(page.await.unwrap_err().code(), Code::Unauthenticated, "{token:?}");
     }
 }

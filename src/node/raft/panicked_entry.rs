@@ -66,7 +66,7 @@ fn describe(number: usize, command: &Command, caller: Option<&Principal>) -> Str
         None => "without a caller".into(),
     };
 
-    let mut content = match command {
+    let mut content = match command.unguarded() {
         // The hash of a token does not belong in a log.
         Command::CreateAccessToken { principal, .. } => {
             format!("CreateAccessToken {{ principal: {principal:?}, .. }}")

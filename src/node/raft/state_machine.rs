@@ -309,6 +309,7 @@ impl StateMachine {
             let altered = with_process_id(command);
             let command = altered.as_ref().unwrap_or(command);
             let (applied, events) = budget.apply(state, &origin, command);
+            let command = command.unguarded();
             // A test can let one kind of command panic, for example with `quarantine=panic`.
             fail_point!(command.kind());
             self.observer.applied(&origin, command, &applied, &events);

@@ -66,7 +66,7 @@ pub use self::membership::formation;
 pub use self::node::Node;
 pub use self::replica::failures::{Failure, FailureCause, Stage};
 pub use self::requests::certificates::why_refused;
-pub use self::requests::forward::LocalCalls;
+pub use self::requests::forward::{LocalCalls, Sender};
 pub use self::requests::proposer::Written;
 pub use self::requests::{backups, watch};
 pub use self::status::telemetry;

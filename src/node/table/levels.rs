@@ -6,7 +6,7 @@
 //! on it in the rule. Until then, the rules change freely.
 
 /// The highest feature level that this build supports, and the level of a new table.
-pub const FEATURE_LEVEL: u32 = 12;
+pub const FEATURE_LEVEL: u32 = 13;
 /// The lowest feature level whose rules this build has. A node refuses a snapshot of a lower level,
 /// and a log that begins at one.
 pub const FEATURE_LEVEL_MIN: u32 = 11;
@@ -15,3 +15,7 @@ pub const FEATURE_LEVEL_MIN: u32 = 11;
 /// place, an unreachable server is exempt from the quota, a vacancy follows its caller into a team,
 /// and other Unix users cannot claim a slot that keeps its place.
 pub const SERVICES_LEVEL: u32 = 12;
+
+/// The level from which a late copy of a setting changes nothing, a restored cluster distrusts the
+/// credentials of clients, and a port conflict frees no GPU without evidence.
+pub const GUARDS_LEVEL: u32 = 13;

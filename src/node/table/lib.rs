@@ -106,11 +106,12 @@ pub use command::arguments::{
     Actor, Checkpoint, InstanceReport, ReclaimReason, ReleaseFacts, Releaser, StopKind, Succession,
     SuspectGpu,
 };
+pub use command::guard::Guard;
 pub use command::outcome::{Applied, Event, Events, Granted, Outcome};
 pub use command::properties::{Growth, Lane, Properties, Target};
 pub use command::refusal::{Denial, Refusal};
 pub use command::shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
-pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, SERVICES_LEVEL};
+pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, GUARDS_LEVEL, SERVICES_LEVEL};
 pub use placement::explain::{Explanation, explain};
 pub use placement::gang::placement_order;
 pub use rules::apply::{EntryBudget, apply, settle};
@@ -133,6 +134,7 @@ pub use state::port_pool::{PastPortState, Pool, PoolRecord, PortUnavailable, Qua
 pub use state::port_states::Kept;
 pub use state::queue::scans::Scan;
 pub use state::servers::{RECONCILED_LABEL, SERVICE_LABEL};
+pub use state::unconfirmed::Credential;
 pub use state::worker::{Gpu, HeldAmounts, Worker, WorkerPhase};
 #[cfg(any(test, feature = "testing"))]
 pub use testing::{lab, make, promises};

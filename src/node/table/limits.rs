@@ -216,3 +216,7 @@ pub const ACCOUNT_SHAPES_MAX: usize = 64;
 pub const ACCOUNT_SHAPE_PORTS_MAX: usize = 1024;
 /// Most steps of backtracking for each claim of a gang that a Unix user has in the queue.
 pub const ACCOUNT_BACKTRACKING_STEPS_MAX: u64 = 2048;
+
+/// The guarded settings that the table remembers. A client with an older guard needs one more
+/// attempt, so only a flood of this many settings between two attempts can delay it.
+pub const RECENT_SETTINGS_MAX: usize = 4096;

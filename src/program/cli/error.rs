@@ -128,7 +128,7 @@ pub const CREATE_ADMIN: &str =
 
 const FAILURE: u8 = 1;
 pub const USAGE: u8 = 2;
-const NOT_FOUND: u8 = 3;
+pub(crate) const NOT_FOUND: u8 = 3;
 pub const CONFLICT: u8 = 4;
 pub const NOTHING_FITS: u8 = 5;
 const UNAVAILABLE: u8 = 6;

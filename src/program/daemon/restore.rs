@@ -4,6 +4,7 @@
 //! - The new cluster has its own id, so that nodes of the old one cannot connect to it.
 //! - Allocations that were made later are missing. So each worker is `UNVERIFIED`, and grants
 //!   nothing until its agent has reported or an operator has verified it.
+//! - Later revocations are missing too. So the credentials of clients are unconfirmed.
 //! - Unless a restore is a rehearsal, the new cluster records the old one as its predecessor
 //!   (decision 35).
 
@@ -65,8 +66,10 @@ pub struct Created {
     pub old_data: Option<PathBuf>,
     /// `None` after a recovery.
     pub backup: Option<BackupOrigin>,
-    /// The names of the access tokens that stay valid.
+    /// The names of the access tokens that stay.
     pub access_tokens: Vec<String>,
+    /// An operator must confirm the tokens or the certificates of clients.
+    pub needs_confirmation: bool,
 }
 
 impl NewCluster {
@@ -77,12 +80,14 @@ impl NewCluster {
         let origin = BackupOrigin::of(&backup.file)?;
         become_owner(&self.data_dir)?;
 
+        let members = backup.file.head().membership.nodes.values();
         let state = if replaces {
-            let members = backup.file.head().membership.nodes.values();
-            backup.state.successor(predecessor(members), wall_clock())
+            backup.state.successor(predecessor(members.clone()), wall_clock())
         } else {
             backup.state.restored(wall_clock())
         };
+        let state =
+            state.with_unconfirmed_credentials(had_client_certificates(&backup.state, members));
         let (created, staging) = self.stage(state)?;
         let history = restore_history(&backup.file, &staging.path());
         staging.finish()?;
@@ -103,11 +108,6 @@ impl NewCluster {
         Ok(created)
     }
 
-    /// Whether `portwarden up` starts the new data directory, and not `portwarden serve`.
-    pub fn is_of_up(&self) -> bool {
-        UpToml::exists(&self.data_dir)
-    }
-
     /// Writes the table of the new cluster. No node starts on it before [`Staging::finish`].
     fn stage(&self, state: State) -> anyhow::Result<(Created, Staging)> {
         let NewCluster { data_dir, id, initial_cluster } = self;
@@ -123,6 +123,8 @@ impl NewCluster {
         let (workers, allocations) = (state.worker_count(), state.allocation_count());
         let tokens = state.access_tokens().iter();
         let access_tokens = tokens.map(|token| token.principal.name.to_string()).collect();
+        let needs_confirmation =
+            !state.access_tokens().is_empty() || state.has_only_unconfirmed_certificates();
 
         let (cluster_id, staging) =
             restore(state, data_dir, *id, &initial_cluster.0).map_err(|error| match error {
@@ -140,9 +142,24 @@ impl NewCluster {
             old_data: None,
             backup: None,
             access_tokens,
+            needs_confirmation,
         };
         Ok((created, staging))
     }
+}
+
+/// Whether `portwarden up` starts this data directory, and not `portwarden serve`.
+pub fn is_of_up(data_dir: &Path) -> bool {
+    UpToml::exists(data_dir)
+}
+
+/// Whether clients could use certificates in the old cluster. A cluster with records accepts only
+/// those of its machines.
+fn had_client_certificates<'a>(
+    old: &State,
+    mut members: impl Iterator<Item = &'a portwarden_raft::Member>,
+) -> bool {
+    members.any(|member| !member.certificate.is_empty()) && !old.certificates().has_records()
 }
 
 /// Fails while a member in a backup may still run. Silence does not count, because it is normal for
@@ -267,7 +284,10 @@ impl Survivor {
     }
 
     fn recovered_state(&self) -> State {
-        self.table.state.recovered(self.cluster(), wall_clock())
+        let Table { state, membership, .. } = &self.table;
+        let has_certificates =
+            had_client_certificates(state, membership.nodes().map(|(_, member)| member));
+        state.recovered(self.cluster(), wall_clock()).with_unconfirmed_credentials(has_certificates)
     }
 
     fn cluster(&self) -> Predecessor {

@@ -21,7 +21,7 @@ pub enum Role {
     /// Another node of the cluster. Only the listener for nodes accepts this role.
     Node,
     /// Somebody who can read the data directory of a node. This role can only create the first
-    /// access token of a cluster.
+    /// access token of a cluster, and confirm the credentials that it has inherited.
     Bootstrap,
     /// A machine with a join token. This role can only get the certificates with which the machine
     /// joins the cluster.
@@ -61,8 +61,8 @@ impl Role {
     /// Returns true if a caller with this role can use a method with the role `required`.
     pub fn allows(self, required: Role) -> bool {
         match required {
-            Role::Node | Role::Bootstrap => self == required,
-            Role::Join => matches!(self, Role::Join | Role::Admin),
+            Role::Node => self == required,
+            Role::Bootstrap | Role::Join => self == required || self == Role::Admin,
             _ => self >= required,
         }
     }
@@ -167,7 +167,7 @@ mod tests {
             (Scheduler, vec![Reader, Scheduler]),
             (Agent, vec![Reader, Scheduler, Agent]),
             (Operator, vec![Reader, Scheduler, Agent, Operator]),
-            (Admin, vec![Join, Reader, Scheduler, Agent, Operator, Admin]),
+            (Admin, vec![Bootstrap, Join, Reader, Scheduler, Agent, Operator, Admin]),
         ] {
             let found: Vec<_> =
                 Role::ALL.into_iter().filter(|needed| role.allows(*needed)).collect();

@@ -102,6 +102,13 @@ bugs! {
         "a server without the unhealthy mark counts as proven, although its checks fail";
     TransferInterrupted = "transfer-interrupted": "a leader that leaves competes with its slow \
                                                    successor";
+    LateSettingApplied = "late-setting-applied": "a late copy of a setting undoes a newer one";
+    LostGrantIgnored = "lost-grant-ignored":
+        "a restored cluster grants the ports and GPUs of a program that still loads";
+    ShownGrantIgnored = "shown-grant-ignored":
+        "an allocation ends although a live process has its variables";
+    WrongClusterGrants = "wrong-cluster-grants":
+        "a cluster grants despite evidence that it is the wrong one";
 }
 
 /// Whether this bug is enabled in this process. Panics if [`CHOSEN`] has an unknown name.

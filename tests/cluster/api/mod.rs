@@ -6,4 +6,5 @@ mod discovery;
 mod grpc;
 mod refusals;
 mod rehearsal;
+mod settings;
 mod tables;

@@ -121,6 +121,38 @@ fn release_without_a_statement_frees_only_a_vacant_gpu() {
 }
 
 #[test]
+fn released_port_is_withheld_while_its_program_loads() {
+    let site = Site::start("early");
+    let cluster = &site.cluster;
+    let held = cluster.line("allocate web --ports 2 -o json").ok();
+    let mut program = site.start_program(&held);
+
+    cluster.line(&format!("release web --token {}", held["token"])).ok();
+    wait_for_reports(cluster, 8.0);
+    let ranges = &cluster.line("worker get early -o json").ok()["ranges"];
+    assert_eq!(ranges[0]["free"], 0, "{ranges}");
+
+    program.kill();
+    wait_for("the ports", || (cluster.line("allocate next --ports 2").code() == 0).then_some(()));
+}
+
+#[test]
+fn conflict_without_a_replacement_frees_the_gpu_only_after_its_program() {
+    let site = Site::start("conflict");
+    let cluster = &site.cluster;
+    let held = cluster.line("allocate web --ports 2 --gpus 1 -o json").ok();
+    let mut program = site.start_program(&held);
+    let _foreign = std::net::TcpListener::bind(format!("127.0.0.1:{}", port(&held))).unwrap();
+
+    cluster.line(&format!("report-conflict web --token {} --port {}", held["token"], port(&held)));
+    wait_for_reports(cluster, 4.0);
+    assert_eq!(get(cluster, "web").expect("it is kept")["phase"], "LINGERING");
+
+    program.kill();
+    site.wait_for_gpu();
+}
+
+#[test]
 fn vacant_gpu_is_free_when_its_release_returns() {
     let site = Site::start("vacant");
     let (runtime, client) = connect_client(&site.cluster);

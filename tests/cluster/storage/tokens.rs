@@ -9,6 +9,8 @@ use portwarden_runner::json::text;
 use portwarden_runner::tls::{Certificates, call, certify};
 use portwarden_runner::wait::wait_for;
 
+const UNCONFIRMED: &str = "can only keep and end what it has";
+
 /// A node with TLS, whose first token is from a file.
 struct Site {
     certificates: Certificates,
@@ -48,6 +50,13 @@ impl Site {
         wait_for("the decision", || (decisions(&self.cluster) > before).then_some(()));
     }
 
+    /// Runs `recover` with these flags, as root on the node does.
+    fn confirm(&self, flags: &str) -> CliOutput {
+        let ca = &self.certificates.flags("admin")[..2];
+        let data_dir = path_text(&self.cluster.data_dir(0));
+        call(&self.cluster, ca, &format!("recover --data-dir {data_dir} {flags}"))
+    }
+
     fn token_names(&self) -> Vec<String> {
         let list = call(&self.cluster, &self.certificates.flags("admin"), "token list -o json");
         list.ok().as_array().unwrap().iter().map(|token| text(&token["name"])).collect()
@@ -74,9 +83,10 @@ fn recovery_keeps_the_access_tokens_and_allows_one_more_bootstrap() {
 
     let recovered = site.cluster.line(&format!("recover --data-dir {data_dir}"));
     recovered.refused(0, "keeps the access tokens admin, fleet");
-    recovered.refused(0, "revoke it again");
+    recovered.refused(0, "recover --confirm NAME");
     site.start();
     site.call("fleet", "list").ok();
+    site.confirm("--confirm-all").ok();
 
     // The file of the first token does not undo a revocation.
     site.call("first", "token revoke admin").ok();
@@ -109,5 +119,56 @@ fn restore_drops_the_access_tokens_and_says_so() {
     site.cluster.line(&restore).refused(0, "drops all access tokens");
     site.cluster.spawn(0);
     wait_for("the first token", || (site.call("first", "list").code() == 0).then_some(()));
+
+    // The old cluster may have revoked the certificate after the backup.
+    let admin = site.certificates.flags("admin");
+    call(&site.cluster, &admin, "token create evil --role admin").refused(1, UNCONFIRMED);
+    site.call("first", "recover --confirm admin").ok();
     assert_eq!(site.token_names(), ["admin"]);
+}
+
+#[test]
+fn recovered_token_only_keeps_and_ends_its_allocations_until_it_is_confirmed() {
+    let mut site = Site::new();
+    site.call("first", "worker register w --address 127.0.0.1 --range service=20000-20009").ok();
+    for name in ["kept", "ended"] {
+        site.call("fleet", &format!("allocate {name} --ports 1")).ok();
+    }
+    site.cluster.terminate(0);
+    site.cluster.line(&format!("recover --data-dir {}", site.cluster.data_dir(0).display())).ok();
+    site.start();
+
+    let token = site.call("fleet", "get kept -o json").ok()["token"].to_string();
+    for line in [
+        "token create evil --role admin",
+        "worker verify w",
+        &format!("snapshot save {}", site.file("copy")),
+        &format!("release kept --token {token}"),
+        "recover --confirm-all",
+    ] {
+        site.call("first", line).refused(1, UNCONFIRMED);
+    }
+    site.call("fleet", &format!("confirm kept --token {token}")).ok();
+    site.call("fleet", &format!("release ended --token {token}")).ok();
+    site.call("fleet", "status --check").refused(1, "");
+    assert!(site.call("fleet", "status").stdout().contains("the access tokens admin, fleet"));
+
+    site.confirm("--confirm admin").ok();
+    site.call("first", "worker verify w").ok();
+    site.call("fleet", "allocate new --ports 1").refused(1, UNCONFIRMED);
+    site.call("first", "recover --confirm fleet").ok();
+    site.call("fleet", "allocate new --ports 1").ok();
+    site.call("fleet", "status --check").ok();
+}
+
+#[test]
+fn revocation_of_an_unknown_token_fails_and_does_not_show_the_name() {
+    let site = Site::new();
+    let secret = fs::read_to_string(site.file("fleet")).unwrap();
+    for name in ["feet", secret.trim()] {
+        let refused = site.call("first", &format!("token revoke {name}"));
+        refused.refused(3, "no access token has this name");
+        assert!(!refused.stderr().contains(name), "{}", refused.stderr());
+    }
+    site.call("fleet", "list").ok();
 }

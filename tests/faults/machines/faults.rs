@@ -18,32 +18,29 @@ use super::stage::{CONTEST, START_TIMEOUT, Stage, Wants};
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(3);
 const CRASH_DELAY: Duration = Duration::from_secs(2);
 const OUTAGE: Duration = Duration::from_secs(4);
-/// The time in which a node can apply a late copy before the operator reads the settings.
-const APPLY_DELAY: Duration = Duration::from_secs(1);
 
 pub struct Fault {
     pub name: &'static str,
-    is_default: bool,
     pub inject: fn(&mut Stage) -> Result<(), String>,
 }
 
 const FAULTS: &[Fault] = &[
-    Fault { name: "late-load", is_default: true, inject: late_load },
-    Fault { name: "orphan", is_default: true, inject: orphan },
-    Fault { name: "restore", is_default: true, inject: restore },
-    Fault { name: "wipe-founder", is_default: true, inject: wipe_founder },
-    Fault { name: "old-nodes", is_default: true, inject: old_nodes },
-    Fault { name: "forget-state", is_default: true, inject: forget_state },
-    Fault { name: "kill-all", is_default: true, inject: kill_all },
-    Fault { name: "pause", is_default: true, inject: pause },
-    // Settings carry no revision, so this fault always finds a violation.
-    Fault { name: "late-command", is_default: false, inject: late_command },
+    Fault { name: "late-load", inject: late_load },
+    Fault { name: "orphan", inject: orphan },
+    Fault { name: "early-release", inject: early_release },
+    Fault { name: "restore", inject: restore },
+    Fault { name: "wipe-founder", inject: wipe_founder },
+    Fault { name: "old-nodes", inject: old_nodes },
+    Fault { name: "forget-state", inject: forget_state },
+    Fault { name: "kill-all", inject: kill_all },
+    Fault { name: "pause", inject: pause },
+    Fault { name: "late-command", inject: late_command },
 ];
 
-/// The faults with these names, or the default set if there are none.
+/// The faults with these names, or all if there are none.
 pub fn select(names: &[String]) -> Result<Vec<&'static Fault>, String> {
     if names.is_empty() {
-        return Ok(FAULTS.iter().filter(|fault| fault.is_default).collect());
+        return Ok(FAULTS.iter().collect());
     }
     let by_name = |name: &String| {
         FAULTS.iter().find(|fault| fault.name == name).ok_or_else(|| {
@@ -74,6 +71,17 @@ fn orphan(stage: &mut Stage) -> Result<(), String> {
     let rivals = [stage.rival(Wants::Gpu)];
 
     server.process.exit_status(START_TIMEOUT).ok_or("the server does not crash")?;
+    retry(|| stage.site.release(&server))?;
+    stage.contest(&rivals, CONTEST);
+    stage.settle(&[&job], rivals)
+}
+
+/// A scheduler releases the port of a server that still loads, and does not end the server.
+fn early_release(stage: &mut Stage) -> Result<(), String> {
+    let job = stage.job("holder", Wants::Port);
+    let server = stage.schedule(&job, "")?;
+    let rivals = [stage.rival(Wants::Port)];
+
     retry(|| stage.site.release(&server))?;
     stage.contest(&rivals, CONTEST);
     stage.settle(&[&job], rivals)
@@ -186,7 +194,7 @@ fn late_command(stage: &mut Stage) -> Result<(), String> {
             .attempt(&stage.site.commands.stateless(proxy.endpoint.clone()), "--only-endpoints")?;
         second.insist(&stage.site.commands)?;
         proxy.deliver()?;
-        std::thread::sleep(APPLY_DELAY);
+        operator::read_settings(&stage.site.commands)?;
     }
     Ok(())
 }

@@ -48,7 +48,7 @@ pub struct Plan {
     /// The run begins new rounds of all its faults until this time has passed.
     pub seconds: u64,
     pub seed: u64,
-    /// The names of the faults. Empty means the default set.
+    /// The names of the faults. Empty means all.
     pub nemesis: Vec<String>,
     pub binary: PathBuf,
     pub dir: PathBuf,

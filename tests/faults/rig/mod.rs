@@ -205,8 +205,8 @@ impl Rig {
         Ok(())
     }
 
-    /// Starts a new cluster from the data of one dead node, at the same address, and verifies a
-    /// worker.
+    /// Starts a new cluster from the data of one dead node, at the same address. Confirms the
+    /// certificates of the clients, and verifies a worker.
     pub fn recover(&mut self, at: usize, worker: &str) -> Result<(), String> {
         self.recorder.put(|at| Record::Recovers { at });
         let server = &mut self.nodes[at].server;
@@ -216,6 +216,12 @@ impl Rig {
         recover.args(["recover", "--id", &server.id.to_string()]).args(&server.entry);
         succeed(recover.arg("--from").arg(old).arg("--data-dir").arg(&server.data_dir))?;
         self.start(at);
+
+        if !self.certificates.flags(ADMIN).is_empty() {
+            let server = &self.nodes[at].server;
+            let mut confirm = self.cli_as(ADMIN, &[server.client()], &["recover", "--confirm-all"]);
+            succeed(confirm.args(["--timeout", "60s", "--data-dir"]).arg(&server.data_dir))?;
+        }
         succeed(&mut self.cli(&["worker", "verify", worker, "--timeout", "60s"]))
     }
 

@@ -297,7 +297,8 @@ impl Scenario {
 
         self.spawn_on(sender.host, async move {
             let deadline = Instant::now() + timeout;
-            let response = node.forward(receiver, path, request, None, None, deadline).await;
+            let response =
+                node.forward(receiver, path, request, Default::default(), deadline).await;
             response.expect("a response").map_err(describe_status)?;
             Ok(String::new())
         })

@@ -191,3 +191,35 @@ fn all_nodes_refuse_a_revoked_name() {
     assert!(typo.contains("no member or machine"), "{typo}");
     call(&cluster, &admin, "certs revoke admin").refused(2, "--yes is required");
 }
+
+#[test]
+fn planned_removal_passes_the_key_of_the_ca_on_and_status_reports_its_loss() {
+    let hosts = UpHost::network(2);
+    let (_old, token) = first(&hosts[0]);
+    let second = hosts[1].up_with(&join(&hosts[1], 2, "10.65.0.1", &token));
+    let (new, key) = (&hosts[1], hosts[1].path("data/ca/ca.key"));
+    new.line("member promote 2 --timeout 30s").ok();
+    wait_for("the key of the CA", || fs::metadata(&key).ok());
+
+    // The new voter cannot store the key while its certificate has a directory in its place.
+    let obstacle = new.path("data/tls/admin.crt");
+    let certificate = fs::read(&obstacle).unwrap();
+    fs::remove_file(&obstacle).unwrap();
+    fs::create_dir(&obstacle).unwrap();
+    fs::remove_file(&key).unwrap();
+    wait_for("a failed attempt", || {
+        second.stderr().contains("cannot replace the cert").then_some(())
+    });
+    let refused = new.line("member remove 1 --timeout 10s");
+    assert!(refused.stderr().contains("has the key of the CA"), "{}", refused.stderr());
+
+    fs::remove_dir(&obstacle).unwrap();
+    fs::write(&obstacle, certificate).unwrap();
+    new.line("member remove 1 --timeout 60s").ok();
+    assert!(fs::metadata(&key).is_ok());
+
+    fs::remove_file(&key).unwrap();
+    wait_for("the problem", || {
+        new.line("status").stdout().contains("no voter has the key of the CA").then_some(())
+    });
+}

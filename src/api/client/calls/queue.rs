@@ -117,6 +117,29 @@ impl Client {
         self.call(methods::QUOTA_SET, request).await
     }
 
+    /// Changes only the limits that `changes` has. Concurrent changes of other limits stay.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
+    pub async fn quota_change(
+        &self,
+        owner: &str,
+        changes: v1::Quota,
+    ) -> Result<v1::SetQuotaResponse> {
+        self.modify(methods::QUOTA_SET, async |client| {
+            let (default, owners) = client.quotas(owner).await?;
+            let old = if owner.is_empty() {
+                Some(default)
+            } else {
+                owners.first().and_then(|row| row.quota)
+            };
+            let quota = Some(changes.or(old.unwrap_or_default()));
+            Ok(v1::SetQuotaRequest { owner: owner.into(), quota })
+        })
+        .await
+    }
+
     /// Replaces the members of a team, whose name begins with `@`.
     ///
     /// # Errors

@@ -124,6 +124,22 @@ impl Client {
         self.call(methods::TOKEN_REVOKE, v1::RevokeTokenRequest { name: name.into() }).await
     }
 
+    /// Confirms the tokens and certificates with these names after a recovery or a restore, or with
+    /// `None` all of them. The client needs a new or confirmed credential of an admin, or identifies
+    /// itself as for [`Client::bootstrap_token`].
+    ///
+    /// # Errors
+    ///
+    /// `NOT_FOUND` if a name can belong to no credential, or a [common
+    /// error](Client#common-errors).
+    pub async fn confirm_credentials(
+        &self,
+        names: Option<Vec<String>>,
+    ) -> Result<v1::ConfirmCredentialsResponse> {
+        let (all, names) = (names.is_none(), names.unwrap_or_default());
+        self.call(methods::CREDENTIALS_CONFIRM, v1::ConfirmCredentialsRequest { names, all }).await
+    }
+
     /// Returns all access tokens in order of name, without their texts.
     ///
     /// # Errors

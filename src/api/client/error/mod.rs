@@ -106,6 +106,14 @@ impl Refused {
         self.fact(keys::REVISION)?.parse().ok()
     }
 
+    /// If the guard of a setting was outdated, returns the number for the next attempt.
+    pub(crate) fn newer_setting(&self) -> Option<u64> {
+        if own_reason(&self.details) != Some(Reason::OutdatedSetting) {
+            return None;
+        }
+        self.fact(keys::SEEN)?.parse().ok()
+    }
+
     /// If the request only has to wait for closing ports, returns the delay before its retry. A
     /// port that is kept for another instance is not worth waiting for.
     pub(crate) fn closing_delay(&self) -> Option<Duration> {

@@ -7,6 +7,7 @@
 
 use std::fmt::Display;
 use std::pin::pin;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use portwarden_dialer::error::causes;
@@ -100,7 +101,7 @@ impl Client {
         self.call_encoded(method, Payload::alone(request), &mut None).await
     }
 
-    /// Makes all attempts of a call. The messages are encoded, so that the compiler generates this
+    /// Runs a whole call. The messages are encoded, so that the compiler generates this
     /// function only once for all methods. It sets `uncertain` after an attempt whose outcome is
     /// unknown.
     async fn call_encoded(
@@ -109,20 +110,71 @@ impl Client {
         request: Payload,
         uncertain: &mut Option<String>,
     ) -> Result<Bytes> {
-        let MethodInfo { path, effect, .. } = method;
         let deadline = Instant::now() + self.timeout;
-        let mut rotation = self.rotation();
+        let mut request_id = self.new_request_id(method);
+        loop {
+            let result = self.attempt_all(method, &request, request_id, uncertain, deadline).await;
+            if !self.renew_guard(&result, &mut request_id) {
+                return result;
+            }
+        }
+    }
+
+    /// Like [`Client::call`], for a setting whose new value depends on its old one. `build` reads
+    /// the old value, and runs again if another call has replaced that meanwhile.
+    pub(crate) async fn modify<Req: Message, Res: Message + Default + 'static>(
+        &self,
+        method: Method<Req, Res>,
+        build: impl AsyncFn(Client) -> Result<Req>,
+    ) -> Result<Res> {
+        let deadline = Instant::now() + self.timeout;
+        let mut request_id = self.new_request_id(method.info);
+        loop {
+            let request = Payload::alone(build(self.until(deadline)).await?.encode_to_vec().into());
+            let result =
+                self.attempt_all(method.info, &request, request_id, &mut None, deadline).await;
+            if !self.renew_guard(&result, &mut request_id) {
+                return decode(method.info, result?);
+            }
+        }
+    }
+
+    fn new_request_id(&self, method: MethodInfo) -> RequestId {
         let mut request_id = self.shared.request_ids.generate();
+        request_id.seen = method.takes_guard().then(|| self.shared.seen_setting.load(Relaxed));
+        request_id
+    }
+
+    /// Returns true if the call must be sent again, because its guard was outdated.
+    fn renew_guard(&self, result: &Result<Bytes>, request_id: &mut RequestId) -> bool {
+        let Err(ClientError::Refused(refused)) = result else { return false };
+        let Some(seen) = refused.newer_setting() else { return false };
+        self.shared.seen_setting.store(seen, Relaxed);
+        request_id.seen = Some(seen);
+        true
+    }
+
+    /// Makes attempts until one has a response, or the time is over.
+    async fn attempt_all(
+        &self,
+        method: MethodInfo,
+        request: &Payload,
+        mut request_id: RequestId,
+        uncertain: &mut Option<String>,
+        deadline: Instant,
+    ) -> Result<Bytes> {
+        let MethodInfo { path, effect, .. } = method;
+        let mut rotation = self.rotation();
         // Whether all endpoints that answered were overloaded.
         let mut overloaded = None;
 
         for attempt in 1.. {
-            let Ok(turn) = self.wait_for_turn(&request, deadline).await else { break };
+            let Ok(turn) = self.wait_for_turn(request, deadline).await else { break };
             if Instant::now() >= deadline {
                 break;
             }
             let result =
-                self.attempt_next(method, &mut rotation, &request, &mut request_id, deadline).await;
+                self.attempt_next(method, &mut rotation, request, &mut request_id, deadline).await;
             drop(turn);
 
             let mut gives_up = false;
@@ -438,8 +490,9 @@ fn resolve_refusal(
     // that is not allowed now may have been allowed then: its access token can be revoked or
     // replaced.
     let is_final = refused.status.code() == Code::InvalidArgument;
-    // After `UID_EXPIRED` the cluster does not grant the earlier request either.
-    let is_final = is_final || refused.uid_expired_at().is_some();
+    // After these two reasons, the cluster refuses the earlier request too.
+    let is_final =
+        is_final || refused.uid_expired_at().is_some() || refused.newer_setting().is_some();
 
     let is_inconclusive = match effect {
         Effect::Idempotent => !is_final,

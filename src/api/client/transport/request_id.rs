@@ -1,15 +1,21 @@
-//! The ids by which an operator finds a call in the logs of the nodes.
+//! The ids by which an operator finds a call in the logs of the nodes, and by which the table
+//! recognises the attempts of one setting.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use portwarden_proto::SEEN_HEADER;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 /// The id of a call, which its retries keep. A call that joins a batch takes the id of the batch.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RequestId(u64);
+pub(crate) struct RequestId {
+    number: u64,
+    /// With this number of a setting, the id also guards against late copies of the call.
+    pub seen: Option<u64>,
+}
 
 impl RequestId {
     pub fn add_header(self, request: &mut MetadataMap) {
@@ -17,12 +23,15 @@ impl RequestId {
         // HPACK does not index a sensitive value, so the ids do not evict the headers that repeat.
         value.set_sensitive(true);
         request.insert("x-request-id", value);
+        if let Some(seen) = self.seen {
+            request.insert(SEEN_HEADER, seen.into());
+        }
     }
 }
 
 impl fmt::Display for RequestId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{:016x}", self.0)
+        write!(formatter, "{:016x}", self.number)
     }
 }
 
@@ -38,6 +47,6 @@ impl RequestIds {
     }
 
     pub fn generate(&self) -> RequestId {
-        RequestId(self.0.fetch_add(1, Ordering::Relaxed))
+        RequestId { number: self.0.fetch_add(1, Ordering::Relaxed), seen: None }
     }
 }

@@ -41,6 +41,7 @@ use super::convert::{self, FINDINGS_MAX};
 use super::freshness::Freshness;
 use crate::api::{Api, Context};
 use crate::errors::{self, Failure};
+use crate::unconfirmed::{denial, unconfirmed_caller};
 
 /// Maximum number of open inquiries, and of those of one caller. Further calls wait for their turn.
 const INQUIRIES_MAX: usize = 4096;
@@ -123,12 +124,18 @@ pub(crate) async fn check(
     let (Some(claim), Some(caller)) = (claims.first(), context.caller.principal()) else {
         return Ok(());
     };
-    if claim.adopt.is_none() || caller.role.allows(Role::Operator) {
+    if claim.adopt.is_none() {
         return Ok(());
     }
     let (view, turn) = Freshness::OnLeader.view_and_turn(api, context.deadline).await?;
+    let is_unconfirmed = unconfirmed_caller(&view, context).is_some();
+    if caller.role.allows(Role::Operator) && !is_unconfirmed {
+        return Ok(());
+    }
+
     let confirm_within = api.node().confirm_within();
-    let adoption = Adoption { claim: claim.clone(), caller: caller.clone(), confirm_within };
+    let adoption =
+        Adoption { claim: claim.clone(), caller: caller.clone(), is_unconfirmed, confirm_within };
     let inquiries = inquiries.clone();
     Ok(turn.run(move || adoption.check(view, &inquiries)).await??)
 }
@@ -136,6 +143,8 @@ pub(crate) async fn check(
 struct Adoption {
     claim: Arc<Claim>,
     caller: Arc<Principal>,
+    /// The caller cannot make an ordinary claim, so it gets only what its instance uses.
+    is_unconfirmed: bool,
     confirm_within: Millis,
 }
 
@@ -197,6 +206,10 @@ impl Adoption {
     /// Applies a claim to a copy of the table.
     #[expect(clippy::result_large_err, reason = "adoptions are rare")]
     fn apply_to(&self, view: &State, claim: Claim) -> Result<Outcome, Refusal> {
+        if self.is_unconfirmed && claim.adopt.is_none() {
+            return Err(denial(&self.caller));
+        }
+
         let command = Command::allocate([claim], self.confirm_within);
         let origin = Origin { caller: Some(self.caller.clone()), ..Origin::default() };
         let outcome = table::apply(&mut view.clone(), &origin, &command).0.outcome;
@@ -282,7 +295,7 @@ mod tests {
         let whole = GpuChoice::indexes([gpu], GpuShare::Exclusive);
         let claim = make::claim("a", "w").specific(port).gpus(whole).adopts("b").into();
         let caller = Principal::new(caller, Role::Scheduler, Default::default()).unwrap().into();
-        Adoption { claim, caller, confirm_within: make::CONFIRM_WITHIN }
+        Adoption { claim, caller, is_unconfirmed: false, confirm_within: make::CONFIRM_WITHIN }
     }
 
     /// Checks an adoption before and after the agent has sent this finding.
@@ -339,6 +352,14 @@ mod tests {
         assert_eq!(state.queue_len(), 1);
 
         check(&state, &adoption("unix:alice", 40002, 1), &of_alice(&[], &[])).unwrap();
+    }
+
+    #[test]
+    fn unconfirmed_caller_adopts_only_what_its_instance_uses() {
+        let adoption = Adoption { is_unconfirmed: true, ..adoption("ci", 40002, 1) };
+        check(&table(), &adoption, &of_alice(&[40002], &[1])).unwrap();
+        let refused = check(&table(), &adoption, &of_alice(&[40002], &[])).unwrap_err();
+        assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
     }
 
     #[test]

@@ -16,12 +16,12 @@ use tonic::{Code, Status};
 use v1::batch_command::Command as CommandMessage;
 use v1::batch_result::Answer;
 
+use super::admission;
 use super::allocator::{Allocate, Attach, Claims, Confirm, Get, ReportConflict};
 use super::convert::{self, Lookup};
 use super::method::{Encoded, Method, Read as _, Reply, Write, denial_of, respond, validated};
 use super::release::{ParsedRelease, Release};
 use super::state::Services;
-use super::user_jobs;
 use crate::api::Context;
 use crate::errors::{self, Failure};
 use crate::handler::Route;
@@ -103,12 +103,11 @@ impl Method for Batch {
         let commands = &batch.commands;
         let node = services.node();
         let deadline = context.deadline;
-        let caller = context.caller.principal();
         let within = node.confirm_within();
 
         let writes = commands.iter().filter_map(|command| command.write(within)).collect();
         let has_reads = commands.iter().any(ParsedCommand::is_read);
-        let proposed = user_jobs::propose_all(node, writes, caller, deadline);
+        let proposed = admission::propose_all(node, writes, context);
         let (applied, read) = future::join(proposed, async {
             match Self::route(batch) {
                 Route::UpToDate => Some(node.read_on_any_node(deadline).await),

@@ -163,7 +163,9 @@ impl Method for RemoveMember {
         let deadline = context.deadline;
         match removed {
             Removed::Member(id) => node.remove_member(*id, *force, caller, deadline).await?,
-            Removed::Machine(name) => node.remove_machine(name, *force, caller, deadline).await?,
+            Removed::Machine(name) => {
+                node.remove_machine(name, *force, caller, context.guard, deadline).await?;
+            }
         }
         Ok(Encoded::new(&node.probe_members(deadline).await))
     }
@@ -196,16 +198,18 @@ pub(crate) struct SetSizing;
 impl Method for SetSizing {
     type Request = v1::SetSizingRequest;
     type Response = v1::Sizing;
-    type Parsed = MemberChange;
+    type Parsed = v1::SetSizingRequest;
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::SET_SIZING;
 
-    fn parse(request: &v1::SetSizingRequest) -> Result<MemberChange, tonic::Status> {
-        let v1::SetSizingRequest { voters, replace_after_ms } = *request;
-        Ok(MemberChange::Size { voters, replace_after: replace_after_ms.map(Millis) })
+    fn parse(request: &Self::Request) -> Result<Self::Parsed, tonic::Status> {
+        Ok(*request)
     }
 
-    async fn run(services: &Services, asked: &MemberChange, context: &Context) -> Reply<Self> {
-        services.node().change_members(asked.clone(), context.deadline).await?;
+    async fn run(services: &Services, request: &Self::Parsed, context: &Context) -> Reply<Self> {
+        let replace_after = request.replace_after_ms.map(Millis);
+        let change =
+            MemberChange::Size { voters: request.voters, replace_after, guard: context.guard };
+        services.node().change_members(change, context.deadline).await?;
         Ok(Encoded::new(&services.node().membership().sizing.unwrap_or_default()))
     }
 }

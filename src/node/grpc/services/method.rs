@@ -21,11 +21,11 @@ use prost::Message;
 use prost::bytes::Bytes;
 use tonic::Status;
 
+use super::admission;
 use super::convert::{Lookup, NodeLookup, refusal_for};
 use super::freshness::Freshness;
 use super::pagination::{Page, PageToken, Paged, fill};
 use super::state::Services;
-use super::user_jobs;
 use crate::api::Context;
 use crate::errors::{self, Failure};
 use crate::handler::{Handler, Parse, ParsedCall, Route, decode, encode};
@@ -195,12 +195,14 @@ pub(super) async fn propose<R>(
 pub(super) async fn commit(
     node: &Node,
     command: Command,
-    Context { caller, deadline, .. }: &Context,
+    context: &Context,
 ) -> Result<Written, Failure> {
-    if let Some(refused) = user_jobs::check(node, &command, caller.principal(), *deadline).await {
+    if let Some(refused) = admission::check(node, &command, context).await {
         return Ok(refused?);
     }
 
+    let Context { caller, guard, deadline, .. } = context;
+    let command = node.guarded(command, *guard, *deadline).await?;
     let written = node.propose_as(command, caller.principal(), *deadline).await?;
     let applied = &written.applied;
     tracing::debug!(revision = applied.revision.0, refused = applied.outcome.is_err(), "applied");

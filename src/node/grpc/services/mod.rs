@@ -10,6 +10,7 @@
 //! [`HANDLERS`]. The two streams `Watch` and `Snapshot` have no handler, because peers do not
 //! forward them.
 
+mod admission;
 mod adoptions;
 pub mod allocator;
 mod batch;
@@ -46,13 +47,10 @@ mod user_jobs;
 pub mod watch;
 pub mod workers;
 
-use std::sync::Arc;
-
-use portwarden_identity::{CertificateId, Principal};
 use portwarden_listener::connections::Caller;
 use portwarden_proto::methods;
 use portwarden_server::request_trace::RequestTrace;
-use portwarden_server::{Deadline, LocalCalls};
+use portwarden_server::{Deadline, LocalCalls, Sender};
 use prost::bytes::Bytes;
 use tokio::time::Instant;
 use tonic::Status;
@@ -137,6 +135,7 @@ const HANDLERS: &[Handler<Services>] = &[
     write::<tokens::Create>(),
     write::<tokens::Bootstrap>(),
     write::<tokens::Revoke>(),
+    write::<tokens::Confirm>(),
     read::<tokens::List>(),
 ];
 
@@ -154,8 +153,7 @@ impl LocalCalls for Services {
         path: &str,
         request: Bytes,
         request_id: &str,
-        caller: Option<Arc<Principal>>,
-        certificate: Option<CertificateId>,
+        Sender { caller, certificate, guard }: Sender,
         deadline: Deadline,
     ) -> Result<Bytes, Status> {
         let newest_revision = methods::NEWEST_REVISION.info;
@@ -167,7 +165,7 @@ impl LocalCalls for Services {
         let unknown = || Status::unimplemented(format!("nodes do not forward {path}"));
         let handler = handler(path).ok_or_else(unknown)?;
         let caller = caller.map_or(Caller::Unchecked, Caller::Known);
-        let context = Context { caller, certificate, deadline };
+        let context = Context { caller, certificate, guard, deadline };
 
         let arrived = Instant::now();
         let log = RequestLog {
@@ -193,6 +191,8 @@ impl Services {
         request: Bytes,
         context: &Context,
     ) -> Result<Bytes, Status> {
+        // The peer may have had no table yet when it checked the caller.
+        self.api.check_confirmed(handler.method, context).await?;
         let call = self.api.parse(handler, request, context.deadline).await?;
         let span = span(handler.method.path, &context.caller, true);
 

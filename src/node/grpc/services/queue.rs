@@ -122,9 +122,7 @@ pub(crate) async fn hold_await(
     }
 
     api.check_valid(&call.identity)?;
-    let caller = call.identity.caller.clone();
-    let context = Context { caller, certificate: None, deadline: call.deadline };
-    Ok(encode(&await_response(services, &claims, &context).await?))
+    Ok(encode(&await_response(services, &claims, &call.context()).await?))
 }
 
 /// Answers `Await` from this node's copy of the table. Only the response for a waiting request
@@ -349,7 +347,7 @@ mod tests {
         let (request, deadline) =
             (request.encode_to_vec(), Instant::now() + Duration::from_secs(60));
         let response =
-            node.services.call(method.info.path, request.into(), "", Some(user), None, deadline);
+            node.services.call(method.info.path, request.into(), "", user.into(), deadline);
         Ok(Res::decode(response.await?).unwrap())
     }
 

@@ -32,6 +32,7 @@ use super::service_turns::{SERVICES_PER_IDENTITY_MAX, ServiceTurn};
 use super::state::Services;
 use crate::api::Context;
 use crate::errors::{self, Failure};
+use crate::unconfirmed::{denial, unconfirmed_caller};
 
 /// The default exceeds the 30 s after which `run` marks a server that fails its checks.
 const MIN_READY_DEFAULT: Millis = Millis(60_000);
@@ -86,6 +87,7 @@ impl Method for Reconcile {
             Freshness::OnLeader.view_and_turn(&services.api, context.deadline).await?;
         round.check_term()?;
         let read_at = state.revision;
+        let unconfirmed = unconfirmed_caller(&state, context);
         let (mut round, plan) = match builder.run(move || round.plan(&state)).await? {
             Planned::AtRest(response) => return Ok(response),
             Planned::Work(round, plan) => (round, plan),
@@ -93,6 +95,9 @@ impl Method for Reconcile {
 
         for leases in plan.leases.chunks(KEEP_ALIVE_LEASES_MAX) {
             node.keep_alive(leases, round.call.caller.as_deref(), context.deadline).await?;
+        }
+        if let Some(caller) = unconfirmed.filter(|_| !plan.steps.allocations(None).is_empty()) {
+            return Err(errors::refusal(denial(caller)).into());
         }
         round.take_steps(&plan.steps).await?;
 

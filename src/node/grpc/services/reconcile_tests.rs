@@ -8,7 +8,7 @@ use futures::future::join_all;
 use portwarden_identity::{CertificateId, Principal, Role, Scope};
 use portwarden_planner::Checks;
 use portwarden_proto::{methods, v1};
-use portwarden_server::LocalCalls as _;
+use portwarden_server::{LocalCalls as _, Sender};
 use portwarden_table::{Quota, make};
 use prost::Message as _;
 use tokio::time::Instant;
@@ -41,7 +41,8 @@ pub(super) async fn call(
     let (path, request) = (methods::RECONCILE.info.path, request.encode_to_vec().into());
     let certificate = Some(CertificateId { name: caller.into(), fingerprint: [0; 32] });
     let (caller, deadline) = (scheduler(caller, ""), Instant::now() + Duration::from_secs(60));
-    let response = node.services.call(path, request, "", Some(caller), certificate, deadline).await;
+    let sender = Sender { certificate, ..caller.into() };
+    let response = node.services.call(path, request, "", sender, deadline).await;
     v1::ReconcileResponse::decode(response.unwrap()).unwrap()
 }
 
@@ -145,7 +146,7 @@ async fn report_of_checks_needs_access_and_writes_nothing() {
     let node = TestNode::start().await;
     let server = call(&node, "ann", request("llm", 1)).await.to_start.remove(0);
     let (name, revision) = (make::instance(&server.name), node.state().revision);
-    let report = async |caller, uid: &str| {
+    let report = async |caller: Arc<Principal>, uid: &str| {
         let request = v1::ReportChecksRequest {
             name: server.name.clone(),
             uid: uid.into(),
@@ -153,7 +154,7 @@ async fn report_of_checks_needs_access_and_writes_nothing() {
         };
         let (path, request) = (methods::REPORT_CHECKS.info.path, request.encode_to_vec().into());
         let deadline = Instant::now() + Duration::from_secs(60);
-        node.services.call(path, request, "", Some(caller), None, deadline).await.is_ok()
+        node.services.call(path, request, "", Sender::from(caller), deadline).await.is_ok()
     };
 
     assert!(!report(scheduler("unix:bob", ""), &server.uid).await);

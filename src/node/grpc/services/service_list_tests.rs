@@ -28,7 +28,7 @@ async fn send<Req: Message, Res: Message + Default>(
 ) -> Res {
     let (path, request) = (method.info.path, request.encode_to_vec().into());
     let deadline = Instant::now() + Duration::from_secs(60);
-    let response = node.services.call(path, request, "", Some(caller), None, deadline).await;
+    let response = node.services.call(path, request, "", caller.into(), deadline).await;
     Res::decode(response.unwrap()).unwrap()
 }
 

@@ -1,4 +1,5 @@
-//! The service `portwarden.v1.Tokens`: creates and revokes access tokens.
+//! The service `portwarden.v1.Tokens`: creates and revokes access tokens, and confirms inherited
+//! credentials.
 
 use std::sync::Arc;
 
@@ -122,6 +123,29 @@ impl Write for Revoke {
     fn answer(revision: u64, outcome: Outcome, _: &dyn Lookup) -> Option<Self::Response> {
         let Outcome::AccessTokenRevoked { revoked } = outcome else { return None };
         Some(v1::RevokeTokenResponse { revoked, revision })
+    }
+}
+
+pub(crate) struct Confirm;
+
+impl Write for Confirm {
+    type Request = v1::ConfirmCredentialsRequest;
+    type Response = v1::ConfirmCredentialsResponse;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::CREDENTIALS_CONFIRM;
+
+    fn command(
+        v1::ConfirmCredentialsRequest { names, all }: &Self::Request,
+    ) -> Result<Command, Status> {
+        if *all != names.is_empty() {
+            let limit = "0 with `all`, and 1 or more without it";
+            return Err(errors::invalid(Invalid::new("names", names.len(), limit)));
+        }
+        let names = (!all).then(|| names.iter().map(|name| name.as_str().into()).collect());
+        Ok(Command::ConfirmCredentials { names })
+    }
+
+    fn answer(revision: u64, outcome: Outcome, _: &dyn Lookup) -> Option<Self::Response> {
+        (outcome == Outcome::CredentialsConfirmed).then_some(Self::Response { revision })
     }
 }
 

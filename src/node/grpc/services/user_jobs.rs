@@ -5,13 +5,8 @@
 //! the leader checks each command before it proposes it. The check misses a job that is in the log
 //! and not yet in the table, but no caller has seen the token of such a job.
 
-use std::sync::Arc;
-
 use portwarden_identity::{Principal, Role, is_user_name};
-use portwarden_server::{CallError, Deadline, Node, Written};
-use portwarden_table::{
-    Applied, Claim, Command, Denial, Holder, InstanceName, Refusal, State, Target,
-};
+use portwarden_table::{Claim, Command, Denial, Holder, InstanceName, Refusal, State, Target};
 
 /// Whether the caller has a scheduler's token or certificate.
 fn is_scheduler(caller: &Principal) -> bool {
@@ -45,7 +40,11 @@ pub(super) fn protected_user<'a>(
 }
 
 /// Returns the refusal of a command that would change a protected allocation or request.
-fn refusal(state: &State, command: &Command, caller: &Principal) -> Option<Refusal> {
+pub(super) fn refusal(state: &State, command: &Command, caller: &Principal) -> Option<Refusal> {
+    if !is_scheduler(caller) {
+        return None;
+    }
+
     let refuse = |name: &InstanceName| {
         let user = protected_user(state, name, caller)?;
         let what = format!(
@@ -67,50 +66,9 @@ fn refusal(state: &State, command: &Command, caller: &Principal) -> Option<Refus
     }
 }
 
-/// Returns the answer to a command that must not be proposed.
-pub(super) async fn check(
-    node: &Node,
-    command: &Command,
-    caller: Option<&Arc<Principal>>,
-    deadline: Deadline,
-) -> Option<Result<Written, CallError>> {
-    let caller = caller.filter(|caller| is_scheduler(caller))?;
-    if node.has_recovered() && node.with_state(|state| refusal(state, command, caller)).is_none() {
-        return None;
-    }
-
-    // The table of a restarted or deposed leader can be outdated.
-    let table = match Box::pin(node.read(deadline)).await {
-        Ok(table) => table,
-        Err(error) => return Some(Err(error)),
-    };
-    let outcome = Err(refusal(&table.state, command, caller)?);
-    let applied = Applied { revision: table.state.revision, outcome };
-    Some(Ok(Written { applied, specs: Arc::default() }))
-}
-
-/// Like [`Node::propose_all`], for the commands that pass [`check`].
-pub(super) async fn propose_all(
-    node: &Node,
-    commands: Vec<Command>,
-    caller: Option<&Arc<Principal>>,
-    deadline: Deadline,
-) -> Vec<Result<Written, CallError>> {
-    let (mut admitted, mut refused) = (Vec::new(), Vec::new());
-    for command in commands {
-        let answer = check(node, &command, caller, deadline).await;
-        if answer.is_none() {
-            admitted.push(command);
-        }
-        refused.push(answer);
-    }
-
-    let mut proposed = node.propose_all(admitted, caller, deadline).await.into_iter();
-    refused.into_iter().filter_map(|answer| answer.or_else(|| proposed.next())).collect()
-}
-
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::time::Duration;
 
     use portwarden_identity::Scope;
@@ -211,7 +169,7 @@ mod tests {
 
         let (path, request) = (methods::BATCH.info.path, v1::BatchRequest { commands });
         let (request, fleet) = (request.encode_to_vec().into(), caller(Role::Scheduler, "", ""));
-        let response = node.services.call(path, request, "", Some(fleet), None, deadline).await;
+        let response = node.services.call(path, request, "", fleet.into(), deadline).await;
         let results = v1::BatchResponse::decode(response.unwrap()).unwrap().results;
 
         use v1::batch_result::Answer;

@@ -176,6 +176,7 @@ pub(crate) fn watch_event(
         Event::CertificatesRevoked(name) => {
             v1::WatchEvent { reason: name.to_string(), ..shown(Kind::CertificatesRevoked) }
         }
+        Event::CredentialsConfirmed => shown(Kind::CredentialsConfirmed),
         Event::FeatureLevel(level) => {
             v1::WatchEvent { reason: format!("level {level}"), ..shown(Kind::FeatureLevel) }
         }

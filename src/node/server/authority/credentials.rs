@@ -31,6 +31,7 @@ use tracing::warn;
 
 use super::signing::{CA_DIR, Certified, request_certificates};
 use crate::common::wall_clock::wall_clock;
+use crate::membership::probe::Prober;
 use crate::membership::view::MembershipView;
 use crate::replica::Replica;
 
@@ -232,9 +233,21 @@ impl Credentials {
     ///
     /// This begins before the node takes part in Raft. If it has moved, the others can only connect
     /// to it after its certificate was replaced.
-    pub(crate) async fn maintain(self, replica: Arc<Replica>, peer_address: String) {
+    pub(crate) async fn maintain(
+        self,
+        replica: Arc<Replica>,
+        prober: Arc<Prober>,
+        peer_address: String,
+    ) {
         let host = host_of(&peer_address);
         let mut reported = String::new();
+        // A probe must not read the disk, which may hang.
+        let publish = || {
+            let has_key = self.has_ca_key();
+            *prober.has_ca_key.lock() = Some(has_key);
+        };
+
+        publish();
         while replica.runs() {
             if let Err(error) = self.check(&replica, host).await {
                 let text = error.to_string();
@@ -243,6 +256,7 @@ impl Credentials {
                     reported = text;
                 }
             }
+            publish();
             sleep(CHECK_INTERVAL).await;
         }
     }

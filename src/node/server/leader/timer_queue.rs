@@ -432,6 +432,7 @@ impl TimerQueue {
             | Event::FeatureLevel(_)
             | Event::AccessToken { .. }
             | Event::Sizing(_)
+            | Event::CredentialsConfirmed
             | Event::CertificatesRecorded(_)
             | Event::CertificatesRevoked(_) => {}
             Event::Worker(worker) => {

@@ -12,9 +12,9 @@ use futures::future::{join, join_all};
 use openraft::ChangeMembers;
 use portwarden_proto::peer;
 use portwarden_raft::{Member, NodeId, PeerNetwork};
-use portwarden_table::{Command, Invalid, Millis, Refusal, Sizing};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tracing::{info, warn};
+use portwarden_table::{Command, Guard, Invalid, Millis, Refusal, Sizing};
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::info;
 
 use super::Membership;
 use super::assessor::RESPONSE_MARGIN;
@@ -26,12 +26,9 @@ use super::view::MembershipView;
 use crate::common::outcome::{CallError, Deadline};
 
 /// Pause between two attempts at a change.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long a change waits for other changes to finish.
 const CONCURRENT_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a removal waits for a failed voter that may have the last copy of some records of
-/// the history.
-const FAILED_VOTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number and interval of attempts to notify a node that it was removed.
 const NOTIFY_ATTEMPTS: u32 = 10;
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(300);
@@ -83,8 +80,8 @@ impl Membership {
             MemberChange::Remove { id, urgency } => self.remove(view, id, urgency, deadline).await,
             MemberChange::Transfer { id } => self.transfer(view, id, deadline).await,
             MemberChange::FeatureLevel { level } => self.raise_level(level, deadline).await,
-            MemberChange::Size { voters, replace_after } => {
-                self.set_size(voters, replace_after, deadline).await
+            MemberChange::Size { voters, replace_after, guard } => {
+                self.set_size(voters, replace_after, guard, deadline).await
             }
         }
     }
@@ -223,6 +220,7 @@ impl Membership {
         &self,
         voters: Option<u32>,
         replace_after: Option<Millis>,
+        guard: Option<Guard>,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
         let held = self.replica.table().state.sizing();
@@ -234,66 +232,11 @@ impl Membership {
         let replace_after = replace_after.unwrap_or(Sizing::REPLACE_AFTER);
         let sizing = Sizing { voters, replace_after };
         sizing.validate().map_err(Refusal::Invalid)?;
-        let set =
-            self.writer.propose(Command::SetSizing { sizing, initial: false }, deadline).await?;
+
+        let command = Command::SetSizing { sizing, initial: false };
+        let command = self.writer.guarded(command, guard, deadline).await?;
+        let set = self.writer.propose(command, deadline).await?;
         set.applied.outcome.map(drop).map_err(NotChanged::from)
-    }
-
-    /// Copies the records that this leader lacks from a voter that an operator removes. The records
-    /// of a silent voter are lost, and so are those that a stalled voter cannot send.
-    ///
-    /// A leader never removes itself, so this keeps one copy of each record in the cluster.
-    pub(super) async fn keep_history_of(
-        &self,
-        id: NodeId,
-        deadline: Deadline,
-    ) -> Result<(), NotChanged> {
-        let state = &self.reader.read(deadline).await?.state;
-        let view = self.view();
-        let is_other_voter = id != self.replica.id() && view.voters().contains(&id);
-        if !is_other_voter {
-            return Ok(());
-        }
-        if self.assessor.verdict(self.replica.id()).is_stalled() {
-            // This leader cannot store a copy, but a silent voter would send none anyway.
-            if self.stays_silent(id, deadline).await {
-                return Ok(());
-            }
-            return Err(NotChanged::LeaderStalled(self.replica.id()));
-        }
-
-        let member = view.member(id)?;
-        self.history.flush(state.revision, deadline).await?;
-        // A leader without a usable store lacks everything.
-        let missing = self.history.missing(state.revision).await;
-        #[expect(clippy::single_range_in_vec_init, reason = "it is a list of ranges")]
-        let missing = missing.unwrap_or_else(|_| vec![1..=state.revision.0]);
-        if missing.is_empty() || self.stays_silent(id, deadline).await {
-            return Ok(());
-        }
-
-        let copy = self.history.copy_from(&self.replica, id, &member.peer, missing);
-        if self.assessor.verdict(id).is_stalled() {
-            if !matches!(timeout(time_for_failed_voter(deadline), copy).await, Ok(Ok(()))) {
-                warn!(id, "cannot copy the history of a member whose disk hangs");
-            }
-            return Ok(());
-        }
-
-        let copied = timeout_at(deadline - RESPONSE_MARGIN, copy).await;
-        let copied = copied.unwrap_or_else(|_| Err("the copy is still in progress".into()));
-        copied.map_err(|why| NotChanged::HistoryNotCopied { id, why })
-    }
-
-    /// Waits for a response of a member, which may only be restarting.
-    async fn stays_silent(&self, id: NodeId, deadline: Deadline) -> bool {
-        let responds = async {
-            while !self.assessor.probe(&self.view(), id).await {
-                sleep(RETRY_DELAY).await;
-            }
-        };
-        timeout(time_for_failed_voter(deadline), responds).await.is_err()
-            && self.assessor.verdict(id).is_absent()
     }
 }
 
@@ -308,11 +251,6 @@ fn may_have_started(change: &MemberChange, view: &MembershipView) -> bool {
         | MemberChange::FeatureLevel { .. }
         | MemberChange::Size { .. } => false,
     }
-}
-
-/// Leaves at least half of the remaining time for the removal itself.
-fn time_for_failed_voter(deadline: Deadline) -> Duration {
-    FAILED_VOTER_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2)
 }
 
 /// Fails unless every member supports the feature level. Each member comes with the highest level

@@ -18,7 +18,8 @@ use portwarden_identity::Principal;
 use portwarden_listener::host_of;
 use portwarden_raft::{Member, NodeId};
 use portwarden_table::{
-    Actor, CertificateRecord, Certificates, Command, Outcome, RecordKey, WorkerName, WorkerPhase,
+    Actor, CertificateRecord, Certificates, Command, Guard, Outcome, RecordKey, WorkerName,
+    WorkerPhase,
 };
 use tracing::{info, warn};
 
@@ -62,7 +63,7 @@ impl Membership {
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
         if !force {
-            self.keep_history_of(id, deadline).await?;
+            self.save_data_of(id, deadline).await?;
         }
         let urgency = if force { Urgency::Forced } else { Urgency::Planned };
         self.change_members(MemberChange::Remove { id, urgency }, deadline).await?;
@@ -80,6 +81,7 @@ impl Membership {
         name: &WorkerName,
         force: bool,
         caller: Caller<'_>,
+        guard: Option<Guard>,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
         let state = &self.reader.read(deadline).await?.state;
@@ -99,12 +101,12 @@ impl Membership {
 
         match state.worker(name) {
             None if names.is_empty() => return Err(NotChanged::NoMachine(name.clone())),
-            Some(_) if !force => self.drain(name, caller, deadline).await?,
+            Some(_) if !force => self.drain(name, caller, guard, deadline).await?,
             _ => {}
         }
         if !force {
             for id in members.keys() {
-                self.keep_history_of(*id, deadline).await.map_err(interrupted)?;
+                self.save_data_of(*id, deadline).await.map_err(interrupted)?;
             }
         }
 
@@ -117,16 +119,19 @@ impl Membership {
         self.write(remove, caller, deadline).await.map(drop).map_err(interrupted)
     }
 
-    /// Stops new allocations on a worker. Fails if it still has some.
+    /// Stops new allocations on a worker. Fails if it still has some, or if the guard shows that
+    /// this is a late copy of a removal.
     async fn drain(
         &self,
         name: &WorkerName,
         caller: Caller<'_>,
+        guard: Option<Guard>,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
         let phase = WorkerPhase::Draining;
         let by = Actor::Operator;
         let command = Command::SetWorkerPhase { name: name.clone(), phase, by };
+        let command = self.writer.guarded(command, guard, deadline).await?;
         match self.write(command, caller, deadline).await? {
             Outcome::Worker(worker) => Ok(worker.check_unused()?),
             _ => Ok(()),

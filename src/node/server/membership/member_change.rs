@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools as _;
 use portwarden_raft::NodeId;
-use portwarden_table::{Millis, Refusal, WorkerName};
+use portwarden_table::{Guard, Millis, Refusal, WorkerName};
 
 use super::verdict::Verdict;
 use crate::common::outcome::CallError;
@@ -27,7 +27,7 @@ pub enum MemberChange {
     FeatureLevel { level: u32 },
     /// Sets the number of voters that the leader maintains automatically. A value that is `None`
     /// stays.
-    Size { voters: Option<u32>, replace_after: Option<Millis> },
+    Size { voters: Option<u32>, replace_after: Option<Millis>, guard: Option<Guard> },
 }
 
 /// The conditions under which the leader refuses a removal.
@@ -149,6 +149,11 @@ pub enum NotChanged {
          them"
     )]
     HistoryNotCopied { id: NodeId, why: String },
+    #[error(
+        "member {0} has the key of the CA, and no other voter has fetched it yet: try again, or \
+         pass --force to lose it"
+    )]
+    CaKeyNotCopied(NodeId),
     #[error("member {0} is a learner, and cannot lead: promote it first")]
     Learner(NodeId),
     #[error("member {id} cannot lead: {}; check `portwarden status`", .verdict.describe(*.id))]
@@ -175,6 +180,7 @@ impl NotChanged {
         match self {
             // The node of a new member may still be starting.
             NotChanged::Pending(_) => true,
+            NotChanged::CaKeyNotCopied(_) => true,
             NotChanged::CannotVote { verdict, .. } => !verdict.is_stalled(),
             NotChanged::CannotLead { verdict, .. } => verdict.is_lagging(),
             NotChanged::NoQuorum { voters, unhealthy } => {

@@ -60,6 +60,7 @@ mod admission;
 pub(crate) mod assessor;
 pub(crate) mod bootstrap;
 mod changes;
+mod departure;
 mod differing;
 mod editor;
 pub mod formation;

@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use fail::fail_point;
 use futures::future::join_all;
 use openraft::ServerState;
+use parking_lot::Mutex;
 use portwarden_identity::KeyFingerprint;
 use portwarden_listener::tls::ServerTls;
 use portwarden_proto::{MemberState, ms, peer};
@@ -33,6 +34,8 @@ pub(crate) struct Prober {
     tls: Option<ServerTls>,
     /// The certificate of the commands on this machine, if `portwarden up` has created one.
     client_fingerprint: Option<KeyFingerprint>,
+    /// `None` unless the cluster issues its own certificates.
+    pub has_ca_key: Mutex<Option<bool>>,
     pub differing: Differing,
 }
 
@@ -44,7 +47,8 @@ impl Prober {
         tls: Option<ServerTls>,
         client_fingerprint: Option<KeyFingerprint>,
     ) -> Prober {
-        Prober { config, replica, space, tls, client_fingerprint, differing: Differing::default() }
+        let (has_ca_key, differing) = Default::default();
+        Prober { config, replica, space, tls, client_fingerprint, has_ca_key, differing }
     }
 
     /// Requests the state of a member, or reads it if the member is this node. Returns `None` if
@@ -134,6 +138,7 @@ impl Prober {
                 node: tls.id().fingerprint.to_vec().into(),
                 client: self.client_fingerprint.map_or_else(Vec::new, Vec::from).into(),
             }),
+            has_ca_key: *self.has_ca_key.lock(),
             progress: self.replica.progress().map(wire_progress),
             formation: self.replica.data.proposal().as_ref().map(super::formation::formation_of),
             recovering: !self.replica.has_recovered(),

@@ -25,8 +25,8 @@ use portwarden_proto::v1;
 use portwarden_raft::{Dial, Metrics, NodeId, Table};
 use portwarden_storage::{DataDir, LogStore, StoreError};
 use portwarden_table::{
-    Command, Leader, LeaseId, Millis, Predecessor, Request, Revision, Specs, State, TokenHash,
-    Worker, WorkerName,
+    Command, Guard, Leader, LeaseId, Millis, Predecessor, Request, Revision, Specs, State,
+    TokenHash, Worker, WorkerName,
 };
 use prost::bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -47,7 +47,7 @@ use crate::membership::{MemberChange, NotChanged, NotReady, bootstrap, readiness
 use crate::replica::failures::Failure;
 use crate::requests::access_tokens::token_caller;
 use crate::requests::backups::Pieces;
-use crate::requests::forward::{LocalCalls, forward};
+use crate::requests::forward::{LocalCalls, Sender, forward};
 use crate::requests::proposer::Written;
 use crate::requests::watch::Hub;
 
@@ -236,11 +236,10 @@ impl Node {
         to: NodeId,
         method: &str,
         request: Bytes,
-        caller: Option<&Arc<Principal>>,
-        certificate: Option<&CertificateId>,
+        sender: Sender,
         deadline: Deadline,
     ) -> impl Future<Output = Result<Result<Bytes, tonic::Status>, ForwardError>> {
-        forward(&self.parts.replica, to, method, request, caller, certificate, deadline)
+        forward(&self.parts.replica, to, method, request, sender, deadline)
     }
 
     /// Returns once this node sees a leader other than `than`.
@@ -293,6 +292,16 @@ impl Node {
         deadline: Deadline,
     ) -> impl Future<Output = Result<Written, CallError>> {
         self.parts.writer.propose_as(command, caller, deadline)
+    }
+
+    /// Adds the guard of its client to a command that sets a value.
+    pub async fn guarded(
+        &self,
+        command: Command,
+        guard: Option<Guard>,
+        deadline: Deadline,
+    ) -> Result<Command, CallError> {
+        self.parts.writer.guarded(command, guard, deadline).await
     }
 
     /// Proposes many commands of one caller. Returns one result for each, in the same order.
@@ -504,9 +513,10 @@ impl Node {
         name: &WorkerName,
         force: bool,
         caller: Option<&Arc<Principal>>,
+        guard: Option<Guard>,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        self.parts.membership.remove_machine(name, force, caller, deadline).await
+        self.parts.membership.remove_machine(name, force, caller, guard, deadline).await
     }
 
     /// Revokes the certificates with this name. Returns false if they were already refused.

@@ -89,7 +89,8 @@ where
     hooks.set_parts(&parts);
     if credentials.has_certificates() {
         let address = parts.config.advertise_peer.clone();
-        spawn_critical("the certificates", credentials.maintain(parts.replica.clone(), address));
+        let maintain = credentials.maintain(parts.replica.clone(), parts.prober.clone(), address);
+        spawn_critical("the certificates", maintain);
     }
 
     take_part_in_raft(&parts.replica, &parts.membership, &cell).await?;

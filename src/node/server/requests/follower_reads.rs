@@ -27,7 +27,7 @@ use portwarden_raft::Table;
 use prost::Message as _;
 use tokio::time::{Instant, timeout};
 
-use super::forward::forward;
+use super::forward::{Sender, forward};
 use super::read_rounds::{ROUND_TIMEOUT, Rounds};
 use crate::common::outcome::CallError;
 use crate::replica::Replica;
@@ -84,7 +84,7 @@ impl Follower<'_> {
         let leader = self.replica.route(deadline).await.ok()??;
         let method = methods::NEWEST_REVISION.info.path;
         let request = peer::RevisionRequest { urgent: false }.encode_to_vec().into();
-        let forwarded = forward(self.replica, leader, method, request, None, None, deadline);
+        let forwarded = forward(self.replica, leader, method, request, Sender::default(), deadline);
         let response = tokio::select! {
             response = forwarded => response,
             () = self.replica.led_by_another(leader) => return None,

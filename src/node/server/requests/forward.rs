@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use portwarden_identity::{CertificateId, Principal};
 use portwarden_proto::peer;
 use portwarden_raft::NodeId;
+use portwarden_table::Guard;
 use prost::bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
@@ -32,6 +33,22 @@ const ABANDONED_MAX: usize = 16_384;
 /// Maximum duration of a forwarded call, whatever deadline it carries.
 const FORWARDED_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The facts about the client of a call that its first node has established.
+#[derive(Debug, Clone, Default)]
+pub struct Sender {
+    /// `None` without TLS, and for a call of the node itself.
+    pub caller: Option<Arc<Principal>>,
+    /// The certificate that has identified the caller.
+    pub certificate: Option<CertificateId>,
+    pub guard: Option<Guard>,
+}
+
+impl From<Arc<Principal>> for Sender {
+    fn from(caller: Arc<Principal>) -> Sender {
+        Sender { caller: Some(caller), ..Sender::default() }
+    }
+}
+
 /// Runs a call that a peer forwarded to this node. The call is never forwarded a second time. The
 /// peer has identified the caller and checked its role.
 #[tonic::async_trait]
@@ -41,8 +58,7 @@ pub trait LocalCalls: Send + Sync + 'static {
         method: &str,
         request: Bytes,
         request_id: &str,
-        caller: Option<Arc<Principal>>,
-        certificate: Option<CertificateId>,
+        sender: Sender,
         deadline: Deadline,
     ) -> Result<Bytes, tonic::Status>;
 }
@@ -54,8 +70,7 @@ pub(crate) async fn forward(
     to: NodeId,
     method: &str,
     request: Bytes,
-    caller: Option<&Arc<Principal>>,
-    certificate: Option<&CertificateId>,
+    sender: Sender,
     deadline: Deadline,
 ) -> Result<Result<Bytes, tonic::Status>, ForwardError> {
     let membership = replica.metrics().membership_config;
@@ -68,9 +83,7 @@ pub(crate) async fn forward(
     }
 
     fail_point!("forward-before-send", |_| Err(ForwardError::NotSent("a failpoint".into())));
-    let certificate = certificate.map(Into::into);
-    let request =
-        peer::ForwardRequest { certificate, ..forwarded(method, request, caller, deadline) };
+    let request = forwarded(method, request, sender, deadline);
     let remaining = deadline.saturating_duration_since(Instant::now());
     let _stage = request_trace::enter(Stage::Forward);
     let sent = replica.network.forward(to, &member.peer, request);
@@ -94,7 +107,7 @@ pub(crate) async fn forward(
 fn forwarded(
     method: &str,
     request: Bytes,
-    caller: Option<&Arc<Principal>>,
+    Sender { caller, certificate, guard }: Sender,
     deadline: Deadline,
 ) -> peer::ForwardRequest {
     let remaining = deadline.saturating_duration_since(Instant::now());
@@ -105,8 +118,9 @@ fn forwarded(
         remaining_ms: remaining.as_millis() as u64,
         request_id: request_trace::id(),
         call: 0,
-        caller: caller.map(|caller| (&**caller).into()),
-        certificate: None,
+        caller: caller.as_deref().map(Into::into),
+        certificate: certificate.as_ref().map(Into::into),
+        guard: guard.map(|Guard { call, seen }| peer::Guard { call, seen }),
     }
 }
 
@@ -202,10 +216,12 @@ impl ForwardedCalls {
             }
             Some(calls) => match caller.as_ref().map(Principal::try_from).transpose() {
                 Ok(caller) => {
-                    let caller = caller.map(Arc::new);
-                    let certificate = certificate.as_ref().map(Into::into);
-                    let message = request.request.clone();
-                    calls.call(method, message, request_id, caller, certificate, deadline).await
+                    let sender = Sender {
+                        caller: caller.map(Arc::new),
+                        certificate: certificate.as_ref().map(Into::into),
+                        guard: request.guard.map(|peer::Guard { call, seen }| Guard { call, seen }),
+                    };
+                    calls.call(method, request.request.clone(), request_id, sender, deadline).await
                 }
                 Err(why) => Err(tonic::Status::invalid_argument(why)),
             },
@@ -238,7 +254,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn forwarded_call_carries_remaining_time() {
         let deadline = Instant::now() + Duration::from_secs(5);
-        let left = || forwarded("/m", Bytes::new(), None, deadline).remaining_ms;
+        let left = || forwarded("/m", Bytes::new(), Sender::default(), deadline).remaining_ms;
         assert_eq!(left(), 5_000);
         tokio::time::advance(Duration::from_secs(2)).await;
         assert_eq!(left(), 3_000);
@@ -257,8 +273,7 @@ mod tests {
             _: &str,
             _: Bytes,
             _: &str,
-            _: Option<Arc<Principal>>,
-            _: Option<CertificateId>,
+            _: Sender,
             deadline: Deadline,
         ) -> Result<Bytes, tonic::Status> {
             *self.0.lock() = Some(deadline);
@@ -272,7 +287,8 @@ mod tests {
         let receiver = ForwardedCalls::default();
         receiver.set_handler(due.clone());
         let arrived = Instant::now();
-        let asked = forwarded("/m", Bytes::new(), None, arrived + Duration::from_secs(5));
+        let asked =
+            forwarded("/m", Bytes::new(), Sender::default(), arrived + Duration::from_secs(5));
         tokio::time::advance(Duration::from_secs(3)).await;
         receiver.run(asked, arrived).await;
         assert_eq!(*due.0.lock(), Some(arrived + Duration::from_secs(5)));
@@ -288,8 +304,7 @@ mod tests {
             _: &str,
             _: Bytes,
             _: &str,
-            _: Option<Arc<Principal>>,
-            _: Option<CertificateId>,
+            _: Sender,
             _: Deadline,
         ) -> Result<Bytes, tonic::Status> {
             self.0.fetch_add(1, Ordering::Relaxed);
@@ -308,7 +323,8 @@ mod tests {
         };
         let forward = |session: &str, call| {
             let now = Instant::now();
-            let asked = forwarded("/m", Bytes::new(), None, now + Duration::from_secs(9));
+            let asked =
+                forwarded("/m", Bytes::new(), Sender::default(), now + Duration::from_secs(9));
             receiver.run(peer::ForwardRequest { header: header(session), call, ..asked }, now)
         };
         let gives_up =

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::v1;
 use portwarden_raft::RESTORED_INDEX;
 use portwarden_table::{Claim, Command, State};
@@ -57,7 +58,8 @@ impl GrantGate {
         let listen_time = if config.machine.is_some() { Duration::ZERO } else { LISTEN_TIME };
         GrantGate {
             replica,
-            is_overridden: config.upkeep.ignores_other_clusters,
+            is_overridden: config.upkeep.ignores_other_clusters
+                || planted::is(Bug::WrongClusterGrants),
             listens_until: Instant::now() + listen_time,
             has_probed: watch::Sender::new(false),
             successors: Mutex::default(),

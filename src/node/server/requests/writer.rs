@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_identity::Principal;
-use portwarden_table::{Applied, Command, Leader};
+use portwarden_table::{Applied, Command, GUARDS_LEVEL, Guard, Leader};
 use tokio::time::{Instant, sleep};
 
 use super::disk_space::{self, Space};
@@ -77,6 +77,24 @@ impl Writer {
     ) -> Result<Written, CallError> {
         self.wait_until_decidable(slice::from_ref(&command), deadline).await?;
         self.propose_unless_refused(command, caller, deadline).await
+    }
+
+    /// Adds the guard of its client to a command that sets a value, if the cluster has the feature
+    /// level for that.
+    pub async fn guarded(
+        &self,
+        command: Command,
+        guard: Option<Guard>,
+        deadline: Deadline,
+    ) -> Result<Command, CallError> {
+        let Some(guard) = guard.filter(|_| command.subject().is_some()) else { return Ok(command) };
+
+        // A new or restarted leader may not have applied the entry that sets the level.
+        if !self.replica.has_applied_earlier_terms() {
+            Box::pin(self.reader.read_urgently(deadline)).await?;
+        }
+        let level = self.replica.with_state(|state| state.feature_level);
+        Ok(if level >= GUARDS_LEVEL { command.guarded(guard) } else { command })
     }
 
     async fn propose_unless_refused(
@@ -175,7 +193,8 @@ impl Writer {
         caller: Option<&Arc<Principal>>,
         low_space: Option<&str>,
     ) -> Option<Result<Written, CallError>> {
-        if let Some(throttled) = caller.and_then(|caller| self.throttle.refusal(caller, command)) {
+        let plain = command.unguarded();
+        if let Some(throttled) = caller.and_then(|caller| self.throttle.refusal(caller, plain)) {
             return Some(Err(throttled));
         }
 
@@ -188,7 +207,7 @@ impl Writer {
         }
 
         if let Some(why) = low_space
-            && self.replica.with_state(|state| disk_space::grows(command, state))
+            && self.replica.with_state(|state| disk_space::grows(plain, state))
         {
             metrics::counter!("portwarden_proposals_refused_total", "reason" => "low_space")
                 .increment(1);

@@ -8,6 +8,7 @@
 
 pub(crate) mod avoided;
 mod connections;
+mod credentials;
 mod failed_starts;
 mod lag;
 pub(crate) mod lost_workers;
@@ -30,6 +31,7 @@ use tokio::time::Instant;
 
 use self::avoided::AvoidedPlaces;
 use self::connections::Connections;
+use self::credentials::{ca_key_problem, credentials_problem};
 use self::lost_workers::LostWorkers;
 use self::machines::Machines;
 use self::members::Survey;
@@ -131,6 +133,9 @@ impl StatusReporter {
         of_table.extend(unverified_problems(&machines, &stats, of_leader));
         of_table.extend(self.table_problems(&table.state, &stats, of_leader));
         of_table.extend(backup_problems(&answers));
+        let of_voters = answers.iter().filter(|(id, ..)| voters.contains(id));
+        of_table.extend(ca_key_problem(of_voters.map(|(.., answer)| answer)));
+        of_table.extend(credentials_problem(&table.state).filter(|_| self.has_tls));
 
         let mut status = v1::StatusResponse {
             cluster_id: self.replica.cluster_id().unwrap_or_default().to_string(),

@@ -5,6 +5,7 @@
 //! so the compiler finds each one that lacks a new command.
 
 pub(crate) mod arguments;
+pub(crate) mod guard;
 pub(crate) mod outcome;
 pub(crate) mod properties;
 pub(crate) mod refusal;
@@ -20,6 +21,7 @@ use strum::{IntoStaticStr, VariantNames};
 use self::arguments::{
     Actor, Checkpoint, ReclaimReason, ReleaseFacts, StopKind, Succession, SuspectGpu,
 };
+use self::guard::{Guard, Setting};
 use crate::state::access_tokens::TokenHash;
 use crate::state::certificates::CertificateRecord;
 use crate::state::worker::WorkerPhase;
@@ -42,6 +44,7 @@ use crate::values::worker_spec::{WorkerPatch, WorkerSpec};
 /// - `token` must be the token of the current grant. A request of an earlier holder of the same
 ///   name is refused.
 /// - `version` must be the allocation's current version. 0 turns this check off.
+/// - [`Command::Guarded`] keeps a late copy from undoing a newer setting.
 /// - `under` and [`Actor::Leader`] name the leader that proposed the command. The command is
 ///   refused if another leader wrote the log entry.
 #[derive(Debug, Clone, PartialEq, Eq, IntoStaticStr, VariantNames, Encode, BorrowDecode)]
@@ -356,6 +359,16 @@ pub enum Command {
     /// Asks a server to end, and queues its successor with a guaranteed place. It does both or
     /// neither.
     Replace(Box<Succession>),
+    /// A command that sets a value, with a guard against its late copies.
+    Guarded {
+        guard: Guard,
+        setting: Setting,
+    },
+    /// Ends the limits on the inherited tokens and certificates with these names, or with `None` on
+    /// all of them.
+    ConfirmCredentials {
+        names: Option<Vec<Arc<str>>>,
+    },
 }
 
 impl Command {

@@ -103,6 +103,7 @@ pub enum Outcome {
     Certificates {
         changed: bool,
     },
+    CredentialsConfirmed,
 }
 
 impl Outcome {
@@ -139,6 +140,7 @@ impl Outcome {
             | Outcome::AccessToken(_)
             | Outcome::AccessTokenRevoked { .. }
             | Outcome::Certificates { .. }
+            | Outcome::CredentialsConfirmed
             | Outcome::Sizing(_) => &[],
         }
     }
@@ -210,6 +212,8 @@ pub enum Event {
     Updated(Arc<Allocation>),
     /// A release or a stop has ended a vacancy. Its other ends follow from other events.
     VacancyEnded(Arc<Vacancy>),
+    /// An operator has confirmed credentials that the cluster had inherited.
+    CredentialsConfirmed,
 }
 
 impl Event {
@@ -240,6 +244,7 @@ impl Event {
             | Event::Quota(_)
             | Event::Tick(_)
             | Event::VacancyEnded(_)
+            | Event::CredentialsConfirmed
             | Event::Sizing(_) => None,
         }
     }

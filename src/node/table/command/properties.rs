@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::Command;
 use super::refusal::Refusal;
-use crate::levels::FEATURE_LEVEL_MIN;
+use crate::levels::{FEATURE_LEVEL_MIN, GUARDS_LEVEL};
 use crate::values::claim::Claim;
 use crate::values::names::{InstanceName, Leader, LeaseId, Uid, WorkerName};
 
@@ -195,6 +195,13 @@ impl Command {
             Command::StopIdle { idle, under, .. } => {
                 (Urgent, Steady, 2 * idle.len(), Some(*under), Cluster)
             }
+            Command::ConfirmCredentials { names } => {
+                (Normal, Steady, 2 * names.as_ref().map_or(0, Vec::len), None, Cluster)
+            }
+            Command::Guarded { setting, .. } => {
+                let plain = setting.0.properties();
+                return Properties { feature_level: self.feature_level(), ..plain };
+            }
         };
 
         let weight_bytes = BASE_WEIGHT_BYTES + items * ITEM_WEIGHT_BYTES;
@@ -218,6 +225,8 @@ impl Command {
             Command::Replace(succession) => {
                 succession.options().feature_level_with(std::slice::from_ref(&succession.claim))
             }
+            Command::Guarded { setting, .. } => setting.0.feature_level().max(GUARDS_LEVEL),
+            Command::ConfirmCredentials { .. } => GUARDS_LEVEL,
             _ => FEATURE_LEVEL_MIN,
         }
     }

@@ -150,6 +150,13 @@ pub enum Refusal {
          shows how to raise it"
     )]
     NeedsFeatureLevel { needed: u32, held: u32 },
+    /// A client that still waits for this request sends it again with `last` in its guard.
+    #[error("a later request may have changed this setting; send this one again to replace it")]
+    OutdatedSetting { last: u64 },
+    #[error("this change was made, and a later one has replaced it")]
+    ReplacedSetting,
+    #[error("there is no access token {0}")]
+    NoAccessToken(Arc<str>),
 }
 
 /// The rule that denies a command to its caller. The text continues a sentence that begins with the

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use super::Command;
 use super::arguments::{Actor, ReclaimReason, Releaser, Succession, SuspectGpu};
 use crate::limits::{
-    ADDRESS_MAX_BYTES, ALSO_IN_USE_MAX, CLAIMS_MAX, GPU_INDEX_MAX, GPU_TEXT_MAX_BYTES,
-    GPUS_PER_WORKER_MAX, IDLE_ALLOCATIONS_MAX, NAME_MAX_BYTES, PORTS_PER_ALLOCATE_MAX,
-    QUARANTINE_PORTS_MAX, REASON_MAX_BYTES, TEAM_MEMBERS_MAX, TIME_MAX_MS,
+    ACCESS_TOKENS_MAX, ADDRESS_MAX_BYTES, ALSO_IN_USE_MAX, CLAIMS_MAX, GPU_INDEX_MAX,
+    GPU_TEXT_MAX_BYTES, GPUS_PER_WORKER_MAX, IDLE_ALLOCATIONS_MAX, NAME_MAX_BYTES,
+    PORTS_PER_ALLOCATE_MAX, QUARANTINE_PORTS_MAX, REASON_MAX_BYTES, TEAM_MEMBERS_MAX, TIME_MAX_MS,
 };
 use crate::state::certificates::CertificateRecord;
 use crate::state::worker::WorkerPhase;
@@ -85,6 +85,17 @@ impl Command {
             Command::SetSizing { sizing, initial: _ } => sizing.validate(),
             Command::RecordCertificates { records } => check_records(records),
             Command::RevokeCertificates { name } => check_name(name),
+            Command::Guarded { setting, .. } => match setting.0.subject() {
+                Some(_) => setting.0.validate(),
+                None => {
+                    Err(Invalid::new("setting", setting.0.kind(), "a command that sets a value"))
+                }
+            },
+            Command::ConfirmCredentials { names } => {
+                let names = names.as_deref().unwrap_or_default();
+                check_count("names", names.len(), ACCESS_TOKENS_MAX)?;
+                names.iter().try_for_each(|name| check_name(name))
+            }
             Command::SetWorkerPhase { phase, by, .. } => check_phase_change(*by, *phase),
             Command::CreateAccessToken { principal, .. } if !principal.role.is_for_clients() => {
                 let limit = "reader, scheduler, agent, operator or admin";

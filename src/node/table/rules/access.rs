@@ -1,5 +1,5 @@
-//! Rules for callers: the objects that they can change, and the creation and revocation of their
-//! access tokens.
+//! Rules for callers: the objects that they can change, and the creation, revocation and
+//! confirmation of their credentials.
 //!
 //! Each command in the log comes with its caller, which the receiving node has identified (see
 //! [`Origin::caller`]). The node has also checked the role of the caller. The other rules depend on
@@ -23,9 +23,10 @@ use super::change::{Change, check_room};
 use crate::command::outcome::{Event, Outcome};
 use crate::command::properties::Target;
 use crate::command::refusal::Refusal;
-use crate::limits::ACCESS_TOKENS_MAX;
+use crate::limits::{ACCESS_TOKENS_MAX, CERTIFICATES_MAX};
 use crate::state::State;
 use crate::state::access_tokens::{AccessToken, TokenHash};
+use crate::state::unconfirmed::{Credential, Unconfirmed};
 use crate::values::allocation::Lease;
 use crate::values::claim::{Claim, Placement};
 use crate::values::names::{InstanceName, LeaseId, Millis, WorkerName};
@@ -238,6 +239,10 @@ impl Change<'_> {
 
         let token = self.state.access_tokens.insert(token);
         self.state.access_tokens.bootstrapped |= bootstrap;
+        if self.state.is_unconfirmed(Credential::Token, &name) {
+            // The inherited token with this name was revoked.
+            Arc::make_mut(&mut self.state.unconfirmed).tokens.remove(&name);
+        }
         self.events.push(Event::AccessToken { name, revoked: false });
         Ok(Outcome::AccessToken(token))
     }
@@ -249,5 +254,33 @@ impl Change<'_> {
             self.revoke_unused_certificates(name);
         }
         Ok(Outcome::AccessTokenRevoked { revoked })
+    }
+
+    /// Confirms the inherited tokens and certificates with these names, or all of them.
+    pub(crate) fn confirm_credentials(
+        &mut self,
+        names: Option<&[Arc<str>]>,
+    ) -> Result<Outcome, Refusal> {
+        let mut left = Unconfirmed::clone(&self.state.unconfirmed);
+        let exists = |name: &Arc<str>| self.state.access_tokens.with_name(name).is_some();
+
+        if let Some(names) = names {
+            if let Some(confirmed) = &mut left.certificates_except {
+                confirmed.extend(names.iter().cloned());
+                check_room("confirmed certificates", confirmed.len(), 0, CERTIFICATES_MAX)?;
+            } else if let Some(name) = names.iter().find(|name| !exists(name)) {
+                return Err(Refusal::NoAccessToken(name.clone()));
+            }
+        } else {
+            left.certificates_except = None;
+        }
+        let is_named = |name: &Arc<str>| names.is_none_or(|names| names.contains(name));
+        left.tokens.retain(|name| !(exists(name) && is_named(name)));
+
+        if left != *self.state.unconfirmed {
+            self.state.unconfirmed = Arc::new(left);
+            self.events.push(Event::CredentialsConfirmed);
+        }
+        Ok(Outcome::CredentialsConfirmed)
     }
 }

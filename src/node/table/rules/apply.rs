@@ -70,7 +70,7 @@ impl EntryBudget {
     /// changes nothing.
     ///
     /// A command that changes the table raises the revision by one and returns at least one event.
-    /// All other commands return no events.
+    /// All other commands return no events. Only the record of a guarded setting is no such change.
     ///
     /// Some commands are valid only under the leader that proposed them, because they rest on its
     /// timers or on agent reports that it received. They are refused if another leader wrote the
@@ -109,7 +109,7 @@ impl EntryBudget {
                 if let Some(caller) = caller {
                     check_access(change.state, caller, target)?;
                 }
-                if must_await_scans(change.state, origin, command) {
+                if must_await_scans(change.state, origin, command.unguarded()) {
                     return Err(Refusal::Overloaded);
                 }
                 command.run(&mut change)
@@ -200,7 +200,7 @@ fn caller_name(origin: &Origin) -> Option<Arc<str>> {
 
 impl Command {
     /// Passes the command to its rule.
-    fn run(&self, change: &mut Change<'_>) -> Result<Outcome, Refusal> {
+    pub(super) fn run(&self, change: &mut Change<'_>) -> Result<Outcome, Refusal> {
         match self {
             Command::RegisterWorker { name, spec } => change.register(name, spec),
             Command::UpdateWorker { name, patch } => change.update(name, patch),
@@ -288,6 +288,8 @@ impl Command {
             Command::SetSizing { sizing, initial } => change.set_sizing(*sizing, *initial),
             Command::RecordCertificates { records } => change.record_certificates(records),
             Command::RevokeCertificates { name } => change.revoke_certificates(name),
+            Command::Guarded { guard, setting } => change.run_guarded(*guard, &setting.0),
+            Command::ConfirmCredentials { names } => change.confirm_credentials(names.as_deref()),
         }
     }
 }

@@ -18,6 +18,7 @@ pub(crate) mod change;
 pub(crate) mod cluster;
 mod confirm;
 mod for_good;
+mod guarded;
 mod leases;
 mod port_conflicts;
 mod quarantines;

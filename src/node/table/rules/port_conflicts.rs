@@ -2,6 +2,7 @@
 //! gets another port.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use itertools::Itertools as _;
 
@@ -11,6 +12,7 @@ use crate::command::arguments::{InstanceReport, ReleaseFacts};
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
 use crate::command::shortage::Lack;
+use crate::levels::GUARDS_LEVEL;
 use crate::limits::{CONFLICTS_PER_ALLOCATION_MAX, CONFLICTS_PER_RANGE_DIVISOR, SWAPS_MAX};
 use crate::placement::ports::take_ports;
 use crate::state::port_pool::{Pool, Quarantine, Source};
@@ -21,7 +23,7 @@ use crate::values::allocation::{
 };
 use crate::values::claim::{PortRequest, Ports};
 use crate::values::holder::Holder;
-use crate::values::lifecycle::Lifecycle;
+use crate::values::lifecycle::{Lifecycle, StopCause};
 use crate::values::names::{InstanceName, Port, Revision, Token};
 
 impl Change<'_> {
@@ -85,11 +87,10 @@ impl Change<'_> {
             Err(reason) if or_keep => return Ok(Outcome::NotSwapped { allocation: held, reason }),
             Err(_) => replace_ports(&mut worker, &held, number, &BTreeSet::new(), closing),
         };
+        // A lingering allocation keeps the reported port, so the changes of the worker are dropped.
         if let Err(reason) = &moved
-            && self.outlasts_release(&held, implied_report(&held))?
+            && self.linger_after_conflict(&held, reason)?
         {
-            // The allocation keeps the reported port, so the changes of the worker are dropped.
-            self.release(name, &ReleaseFacts::by_holder(token))?;
             let allocation = self.allocation_with_token(name, token)?;
             return Ok(Outcome::Reclaimed { allocation, reason: reason.clone() });
         }
@@ -118,6 +119,30 @@ impl Change<'_> {
         };
         self.events.push(Event::Worker(self.worker(&held.worker)?));
         Ok(outcome)
+    }
+
+    /// Lets an allocation without a replacement linger, if its program may still use its GPUs.
+    /// Returns false if it can be freed.
+    fn linger_after_conflict(
+        &mut self,
+        held: &Arc<Allocation>,
+        reason: &str,
+    ) -> Result<bool, Refusal> {
+        let report = implied_report(held);
+        if self.outlasts_release(held, report)? {
+            self.release(held.name(), &ReleaseFacts::by_holder(held.token))?;
+            return Ok(true);
+        }
+
+        // The program has no handle. The cause tells the leader that a port in use is no sign of it.
+        let needs_evidence = self.state.feature_level >= GUARDS_LEVEL
+            && report == InstanceReport::Unstated
+            && self.outlasts_release(held, InstanceReport::MayRun)?;
+        if needs_evidence {
+            let marked = self.marked(held, StopCause::Released, "").map(Arc::new);
+            self.linger_or_free(marked.as_ref().unwrap_or(held), Cause::Conflict, reason.into())?;
+        }
+        Ok(needs_evidence)
     }
 
     /// Stores an allocation with the ports that it has after a conflict. Its instance has to start

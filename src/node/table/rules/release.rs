@@ -160,7 +160,12 @@ impl Change<'_> {
 
     /// Returns a copy of the allocation with a new stop mark; `None` if it keeps the one that it
     /// has.
-    fn marked(&self, held: &Allocation, cause: StopCause, reason: &str) -> Option<Allocation> {
+    pub(super) fn marked(
+        &self,
+        held: &Allocation,
+        cause: StopCause,
+        reason: &str,
+    ) -> Option<Allocation> {
         let old = held.stop.as_deref();
         let quota = self.state.quota_for(&held.owner, held.grant.by.as_deref());
 

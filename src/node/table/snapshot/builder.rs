@@ -14,6 +14,7 @@ use crate::state::certificates::Certificates;
 use crate::state::demand::Demand;
 use crate::state::fence::Fence;
 use crate::state::port_pool::Pool;
+use crate::state::recent_settings::RecentSettings;
 use crate::state::worker::{Worker, new_pool};
 use crate::values::allocation::{Allocation, Lease};
 use crate::values::names::{InstanceName, LeaseId, Revision, WorkerName};
@@ -46,6 +47,8 @@ enum Key {
     /// The queue checks the order of its own records, so they are only numbered.
     Queue(usize),
     Vacancy(OwnedSlot),
+    RecentSettings,
+    Unconfirmed,
 }
 
 impl StateBuilder {
@@ -99,6 +102,10 @@ impl StateBuilder {
                     .map_err(|why| format!("the vacancy of {}: {why}", vacancy.slot()))?;
                 state.put_vacancy(vacancy);
             }
+            Record::RecentSettings { last, records } => {
+                state.recent_settings = RecentSettings::restore(last, records)?;
+            }
+            Record::Unconfirmed(unconfirmed) => state.unconfirmed = unconfirmed,
         }
         Ok(())
     }
@@ -142,6 +149,8 @@ impl StateBuilder {
             Record::Vacancy(vacancy) => {
                 Key::Vacancy(vacancy.ended.owned_slot().ok_or("a vacancy has no slot")?)
             }
+            Record::RecentSettings { .. } => Key::RecentSettings,
+            Record::Unconfirmed(_) => Key::Unconfirmed,
         };
 
         if self.last.as_ref().is_some_and(|last| key <= *last) {

@@ -20,6 +20,8 @@ use crate::state::certificates::CertificateRecord;
 use crate::state::demand::Demand;
 use crate::state::fence::Fingerprint;
 use crate::state::port_pool::{PastPortState, Pool, PoolRecord, Quarantine};
+use crate::state::recent_settings::{RecentSettings, SettingRecord};
+use crate::state::unconfirmed::Unconfirmed;
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::{Allocation, Lease, Tombstone};
 use crate::values::clock::Clock;
@@ -59,6 +61,12 @@ pub enum Record {
     Queue(QueueRecord),
     /// Vacancies are ordered by owner, and then by slot.
     Vacancy(Arc<Vacancy>),
+    /// This record and the next one exist only if they have content, which needs level 13.
+    RecentSettings {
+        last: u64,
+        records: Vec<SettingRecord>,
+    },
+    Unconfirmed(Arc<Unconfirmed>),
 }
 
 /// The small fields of a [`State`].
@@ -132,6 +140,8 @@ impl State {
             queue: _,
             quotas: _,
             vacancies: _,
+            recent_settings: _,
+            unconfirmed: _,
             // This field is derived.
             indexes: _,
         } = self;
@@ -172,11 +182,22 @@ impl State {
                 revoked: certificates.revoked_after("").cloned().collect(),
             },
         ];
+
+        let RecentSettings { last, records } = &self.recent_settings;
+        let settings = (*last > 0).then(|| Record::RecentSettings {
+            last: *last,
+            records: records.iter().copied().collect(),
+        });
+        let unconfirmed = (*self.unconfirmed != Unconfirmed::default())
+            .then(|| Record::Unconfirmed(self.unconfirmed.clone()));
+
         self.tombstones()
             .map(|(name, tombstone)| Record::Tombstone(name.clone(), tombstone.clone()))
             .chain(lists)
             .chain(self.queue_records().map(Record::Queue))
             .chain(self.vacancies().cloned().map(Record::Vacancy))
+            .chain(settings)
+            .chain(unconfirmed)
     }
 }
 

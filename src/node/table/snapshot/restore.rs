@@ -21,13 +21,16 @@
 //!   [`State::recovered`] keeps them.
 //! - **Certificates.** It has no records of them either, for the same reason. Revoked names stay
 //!   revoked.
+//! - **Credentials.** [`State::with_unconfirmed_credentials`] marks those that stay valid.
 //! - **Predecessors.** It has none, so that a rehearsal affects nobody. [`State::successor`]
 //!   records them (decision 35).
 
 use portwarden_planted::{self as planted, Bug};
 
+use crate::levels::GUARDS_LEVEL;
 use crate::limits::PREDECESSORS_MAX;
 use crate::state::State;
+use crate::state::recent_settings::RecentSettings;
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::Allocation;
 use crate::values::names::{COUNTER_MAX, Millis, Revision, Token};
@@ -59,7 +62,7 @@ impl Revision {
 
 impl State {
     /// Like [`State::successor`], for the table of a surviving node. That lacks at most the latest
-    /// changes, so the access tokens stay valid, and schedulers can continue. Join tokens do not,
+    /// changes, so the access tokens stay, and their programs keep running. Join tokens do not,
     /// because they lead to new certificates.
     pub fn recovered(&self, replaced: Predecessor, now: Millis) -> State {
         let mut access_tokens = self.access_tokens.clone();
@@ -97,6 +100,10 @@ impl State {
         state.access_tokens = Default::default();
         state.certificates = self.certificates.without_records();
         state.fence.refuse_before(revision);
+        if state.feature_level >= GUARDS_LEVEL {
+            // All guards of the old cluster are outdated.
+            state.recent_settings = RecentSettings { last: revision.0, ..Default::default() };
+        }
 
         for slot in self.vacancies.keys() {
             state.take_vacancy(slot);

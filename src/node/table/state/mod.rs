@@ -25,9 +25,11 @@ pub(crate) mod port_pool;
 pub(crate) mod port_states;
 pub(crate) mod queue;
 pub(crate) mod quotas;
+pub(crate) mod recent_settings;
 pub(crate) mod servers;
 mod shared_ports;
 mod teams;
+pub(crate) mod unconfirmed;
 mod vacancies;
 pub(crate) mod worker;
 
@@ -46,6 +48,8 @@ use self::free_index::FreeSets;
 use self::indexes::Indexes;
 use self::queue::Queue;
 use self::quotas::Quotas;
+use self::recent_settings::RecentSettings;
+use self::unconfirmed::Unconfirmed;
 use self::worker::Worker;
 use crate::levels::FEATURE_LEVEL;
 use crate::limits::TOMBSTONES_MAX;
@@ -97,6 +101,8 @@ pub struct State {
     pub(crate) queue: Queue,
     pub(crate) quotas: Quotas,
     pub(crate) vacancies: OrdMap<OwnedSlot, Arc<Vacancy>>,
+    pub(crate) recent_settings: RecentSettings,
+    pub(crate) unconfirmed: Arc<Unconfirmed>,
     pub(crate) clock: Clock,
     pub(crate) indexes: Indexes,
 }
@@ -121,6 +127,8 @@ impl Default for State {
             queue: Queue::default(),
             quotas: Quotas::default(),
             vacancies: OrdMap::new(),
+            recent_settings: RecentSettings::default(),
+            unconfirmed: Arc::default(),
             clock: Clock::default(),
             indexes: Indexes::default(),
         }
@@ -148,6 +156,8 @@ impl PartialEq for State {
             queue,
             quotas,
             vacancies,
+            recent_settings,
+            unconfirmed,
             clock,
             indexes: _,
         } = self;
@@ -169,6 +179,8 @@ impl PartialEq for State {
             && *queue == other.queue
             && *quotas == other.quotas
             && *vacancies == other.vacancies
+            && *recent_settings == other.recent_settings
+            && *unconfirmed == other.unconfirmed
             && *clock == other.clock
     }
 }

@@ -617,9 +617,14 @@ impl Parts {
         records.extend(
             self.tombstones.into_iter().map(|(name, tombstone)| Record::Tombstone(name, tombstone)),
         );
-        records.extend(self.others);
+        let is_last = |record: &Record| {
+            matches!(record, Record::RecentSettings { .. } | Record::Unconfirmed(_))
+        };
+        let (last, lists): (Vec<_>, Vec<_>) = self.others.into_iter().partition(is_last);
+        records.extend(lists);
         records.extend(self.queue.into_iter().map(Record::Queue));
         records.extend(self.vacancies.into_iter().map(|vacancy| Record::Vacancy(vacancy.into())));
+        records.extend(last);
 
         let mut builder = StateBuilder::default();
         builder

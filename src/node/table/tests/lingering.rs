@@ -232,3 +232,16 @@ fn handle_from_another_machine_is_refused() {
     t.ok(find("w"));
     t.noop(elsewhere());
 }
+
+#[test]
+fn conflict_without_a_replacement_frees_no_gpu_without_evidence() {
+    for (level, lingers) in [(GUARDS_LEVEL - 1, false), (GUARDS_LEVEL, true)] {
+        let mut table = Table::with_agent(40000);
+        table.state.feature_level = level;
+        let held = table.grant(claim("a", "w").count(1).gpus_alone(1));
+
+        let outcome = table.ok(report("a", held.token, 0, 40000));
+        assert!(matches!(outcome, Outcome::Reclaimed { .. }), "{outcome:?}");
+        assert_eq!(table.is_held("a"), lingers, "level {level}");
+    }
+}

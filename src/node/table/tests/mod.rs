@@ -12,6 +12,8 @@
 //!   commands to it, and checks the outcomes and the events. The functions in [`make`] build the
 //!   commands.
 
+use portwarden_identity::{Principal, Role};
+
 use super::*;
 
 mod access;
@@ -27,6 +29,7 @@ mod gpus;
 mod guards;
 mod labs;
 mod late_copies;
+mod late_settings;
 mod leases;
 mod levels;
 mod life;
@@ -44,6 +47,7 @@ mod restore;
 mod scripts;
 mod shared_ports;
 mod snapshots;
+mod unconfirmed;
 mod work;
 mod workers;
 
@@ -56,7 +60,7 @@ use crate::make::*;
 /// - a change of the table comes with an event, another digest, and a revision that is higher by
 ///   one,
 /// - a command without a change has none of them. `Dispatch` may advance the scans of the queue
-///   without an event.
+///   without an event, and a guarded setting may be recorded without one.
 #[derive(Default)]
 struct Table {
     state: State,
@@ -92,11 +96,12 @@ impl Table {
         let changed = before != self.state;
         assert_eq!(changed, digest(&before) != digest(&self.state));
         promises::check_step(&before, &command, &events, &self.state).unwrap();
-        let changed = changed && (command != Command::Dispatch || !events.is_empty());
+        let may_lack_events = matches!(command, Command::Dispatch | Command::Guarded { .. });
+        assert!(applied.outcome.is_ok() || !changed, "{command:?}: a refusal must change nothing");
+        let changed = changed && (!may_lack_events || !events.is_empty());
         assert_eq!(changed, !events.is_empty(), "{command:?}: a change needs an event");
         assert_eq!(self.state.revision.0, before.revision.0 + u64::from(changed), "{command:?}");
         assert_eq!(applied.revision, self.state.revision);
-        assert!(applied.outcome.is_ok() || !changed, "{command:?}: a refusal must change nothing");
         self.events = events.into_vec();
         applied.outcome
     }
@@ -180,6 +185,11 @@ impl Table {
     }
 }
 
+/// A caller without a scope.
+fn caller(name: &str, role: Role) -> std::sync::Arc<Principal> {
+    Principal { name: name.into(), role, scope: Default::default() }.into()
+}
+
 /// The numbers of the ports that an allocation holds.
 fn numbers(allocation: &Allocation) -> Vec<u16> {
     allocation.ports.iter().map(|p| p.number).collect()
@@ -247,6 +257,7 @@ fn answer(outcome: &Result<Outcome, Refusal>) -> String {
         Ok(Outcome::AccessToken(token)) => format!("access token {}", token.principal.name),
         Ok(Outcome::AccessTokenRevoked { revoked }) => format!("revoked {revoked}"),
         Ok(Outcome::Certificates { changed }) => format!("certificates changed {changed}"),
+        Ok(Outcome::CredentialsConfirmed) => "credentials confirmed".into(),
         Ok(Outcome::Sizing(sizing)) => format!("sizing {sizing}"),
         Err(refusal) => {
             let debug = format!("{refusal:?}");

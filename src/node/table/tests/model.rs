@@ -350,6 +350,12 @@ impl Model {
                         self.release_running(name, StopCause::Released, "released")?;
                         Ok("reclaimed")
                     }
+                    "reclaimed" if !is_of_run && before.waits_for_agent(name) => {
+                        *self = before;
+                        self.held.get_mut(name).unwrap().stop = Some(StopCause::Released);
+                        self.linger_or_free(name, "conflict")?;
+                        Ok("reclaimed")
+                    }
                     short => Ok(short),
                 }
             }
@@ -442,6 +448,7 @@ impl Model {
             Command::CreateAccessToken { .. }
             | Command::RevokeAccessToken { .. }
             | Command::RecordCertificates { .. }
+            | Command::ConfirmCredentials { .. }
             | Command::RevokeCertificates { .. } => {
                 unreachable!("the model has no credentials")
             }
@@ -455,6 +462,7 @@ impl Model {
             | Command::StopIdle { .. }
             | Command::SetQuota { .. }
             | Command::SetTeam { .. } => unreachable!("the model has no queue"),
+            Command::Guarded { .. } => unreachable!("the model has no late copies"),
             Command::SetSizing { sizing, initial } => {
                 if !initial || self.sizing.is_none() {
                     self.sizing = Some(*sizing);
@@ -650,6 +658,7 @@ impl Model {
             "lease_ended" => Cause::LeaseEnded,
             "namespace_ended" => Cause::NamespaceEnded,
             "released" => Cause::Released,
+            "conflict" => Cause::Conflict,
             _ => Cause::Unconfirmed,
         };
         let from = match &held.last {

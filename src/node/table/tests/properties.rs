@@ -735,6 +735,7 @@ fn is_in_table(
             Outcome::WorkerRemoved { .. }
             | Outcome::LeaseEnded(None)
             | Outcome::CheckpointLogged
+            | Outcome::CredentialsConfirmed
             | Outcome::Waiting(_)
             | Outcome::Cancelled
             | Outcome::VacancyEnded

@@ -23,7 +23,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use goldenscript::Context;
-use portwarden_identity::{CertificateId, Principal, Role, Scope};
+use portwarden_identity::CertificateId;
 
 use super::*;
 
@@ -661,10 +661,6 @@ fn duration(text: impl AsRef<str>) -> Millis {
 }
 
 /// A caller without a scope.
-fn caller(name: &str, role: Role) -> Arc<Principal> {
-    Arc::new(Principal { name: name.into(), role, scope: Scope::default() })
-}
-
 fn describe_event(event: &Event) -> String {
     match event {
         Event::Worker(worker) => format!("worker {}", worker.name),

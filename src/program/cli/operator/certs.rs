@@ -22,7 +22,7 @@ use portwarden_util::{Publish, check_replaceable, write_file};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::error::{conflict, repeatable, usage};
+use crate::error::{NOT_FOUND, conflict, failure, repeatable, usage};
 use crate::globals::Globals;
 use crate::layout::Kind::{Elastic, Fixed, Name, Wide};
 use crate::layout::{Format, Table};
@@ -188,23 +188,23 @@ async fn revoke(name: &str, yes: bool, globals: &Globals) -> anyhow::Result<()> 
     }
 
     let certificates = client.certificates().await?;
-    let is_known = is_own
-        || certificates.iter().any(|found| found.name == name)
-        || client.members().await?.iter().any(|member| member.name == name);
+    let is_recorded = certificates.iter().any(|found| found.name == name);
+    let is_known =
+        is_own || is_recorded || client.members().await?.iter().any(|member| member.name == name);
 
-    let revoked = client.revoke_certificates(name).await.map_err(repeatable)?;
-    if !revoked {
-        // The name of a machine differs from that of its certificates, which must not seem to be
-        // revoked.
-        if let Some(found) = certificates.iter().find(|found| found.machine == name) {
-            return Err(conflict(format!(
+    // A cluster with records accepts no other certificates.
+    if !is_own && !is_recorded && certificates.iter().any(|found| !found.revoked) {
+        return Err(match certificates.iter().find(|found| found.machine == name) {
+            Some(found) => conflict(format!(
                 "nothing was revoked: {name} is a machine, whose certificates have the name {}; \
                  `portwarden member remove {name}` removes it",
                 found.name
-            )));
-        }
+            )),
+            None => failure(NOT_FOUND, format!("there is no certificate with the name {name}")),
+        });
     }
 
+    let revoked = client.revoke_certificates(name).await.map_err(repeatable)?;
     if !is_known {
         output::note(&format!(
             "no member or machine has a certificate with the name {name}; check the spelling, \

@@ -6,9 +6,9 @@ use itertools::Itertools as _;
 use nix::unistd::User;
 use portwarden_client::Client;
 use portwarden_proto::v1;
-use prost::Message as _;
 use serde::Serialize;
 
+use crate::error::{NOT_FOUND, failure};
 use crate::globals::Globals;
 use crate::layout::Kind::{Elastic, Fixed, Name, Optional, Remark};
 use crate::layout::Table;
@@ -149,16 +149,24 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
                 max_idle_ms: limits.max_idle.map(parse::ms),
                 max_grace_ms: limits.max_grace.map(parse::ms),
             };
-            let old = rows(&client, Some(&owner)).await?.pop().map(|row| row.quota);
-            client.quota_set(&owner, or(given, old.unwrap_or_default())).await?;
+            client.quota_change(&owner, given).await?;
             Some(owner)
         }
         Args::Remove(target) => {
             let owner = target.owner.unwrap_or_default();
+            let old = rows(&client, Some(&owner)).await?;
+            if old.iter().all(|row| row.quota == v1::Quota::default()) {
+                let name = old.first().and_then(|row| row.owner.as_deref()).unwrap_or(DEFAULT);
+                return Err(failure(NOT_FOUND, format!("no limits are set for {name}")));
+            }
             client.quota_set(&owner, v1::Quota::default()).await?;
             Some(owner)
         }
         Args::Team { team, members } => {
+            let is_empty = |rows: Vec<Row>| rows.iter().all(|row| row.members.is_empty());
+            if members.is_empty() && is_empty(rows(&client, Some(&team)).await?) {
+                return Err(failure(NOT_FOUND, format!("there is no team {team} with members")));
+            }
             client.team_set(&team, members).await?;
             Some(team)
         }
@@ -201,12 +209,6 @@ fn notes(changed: &Row, all: &[Row], has_account: impl Fn(&str) -> bool) -> Vec<
         });
 
     overridden.chain(unknown).collect()
-}
-
-/// Returns the limits of `first`, and those of `second` where it has none.
-fn or(first: v1::Quota, mut second: v1::Quota) -> v1::Quota {
-    second.merge(&*first.encode_to_vec()).expect("an encoded message is valid");
-    second
 }
 
 /// A row of the output. In the row of the default quota, `owner` and `used` are `None`.
@@ -260,7 +262,7 @@ async fn rows(client: &Client, only: Option<&str>) -> anyhow::Result<Vec<Row>> {
         } else {
             v1::Quota { max_time_ms: None, max_idle_ms: None, ..default }
         };
-        Row { owner: Some(owner), quota, limits: or(quota, default), used: Some(used), members }
+        Row { owner: Some(owner), quota, limits: quota.or(default), used: Some(used), members }
     });
 
     Ok(match only {

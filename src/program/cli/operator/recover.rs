@@ -3,17 +3,21 @@
 //!
 //! The command reads the state from the data directory of the survivor, and then does the same as
 //! `snapshot restore --replace`, by default in the same directory. Changes that only the lost nodes
-//! had on their disks are gone.
+//! had on their disks are gone. So the last step, `--confirm`, states which credentials of clients
+//! are still valid.
 
 use std::path::PathBuf;
 
+use anyhow::bail;
 use portwarden_daemon::parse::InitialCluster;
 use portwarden_daemon::paths;
-use portwarden_daemon::restore::{Created, LogEnd, NewCluster, Survivor};
+use portwarden_daemon::restore::{Created, LogEnd, NewCluster, Survivor, is_of_up};
+use tonic::Code;
 
-use crate::error::{CONFLICT, with_hint};
+use crate::error::{CONFLICT, repeatable, with_hint};
 use crate::globals::Globals;
 use crate::operator::snapshot::{note_origin, print_created};
+use crate::operator::token::{OTHER_NODE, client_with_secret};
 use crate::output;
 
 #[derive(Debug, clap::Args)]
@@ -29,15 +33,22 @@ Examples:
   portwarden recover --from ./n2 --data-dir ./n1 --id 1 \\
     --initial-cluster 1=10.0.0.2:7701
 
+  # Once the new cluster runs: the token `ci` was not revoked in the old one
+  portwarden recover --confirm ci
+
 Use this only if the quorum is lost permanently, and there is no newer
 backup. Stop the surviving node first. It becomes the only member of a new
 cluster, and keeps its id, addresses, settings and certificates. The old data
 moves to the subdirectory replaced-CLUSTER_ID, on which no node can start.
 
 Changes that the survivor had not received yet are lost, even if they were
-acknowledged. Access tokens stay valid, except for join tokens. Everything else
-is as after `portwarden snapshot restore`: the cluster has a new id, every
-worker is UNVERIFIED, and old fencing tokens are refused.
+acknowledged. Access tokens stay, except for join tokens. Everything else is as
+after `portwarden snapshot restore`: the cluster has a new id, every worker is
+UNVERIFIED, and old fencing tokens are refused.
+
+A revocation may be among the lost changes. So a client with a token or a
+certificate can only keep and end its allocations, until you confirm it. Under
+`serve`, pass the --data-dir, --endpoints and --ca of one node for that.
 
 The other nodes must stay off until you have moved their data away. Then let
 them join again. Clients that have used the new cluster refuse the old one, but
@@ -76,9 +87,26 @@ pub struct Args {
     /// Only show the last log entry; recover from the survivor with the newest one
     #[arg(long, conflicts_with = "force")]
     inspect: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+#[derive(Debug, clap::Args)]
+#[group(multiple = false, conflicts_with_all = ["from", "force", "stop_before_panic", "inspect"])]
+struct Confirmation {
+    /// Afterwards, or after a restore: confirm these tokens and certificates of clients
+    #[arg(long, value_name = "NAME", num_args = 1..)]
+    confirm: Option<Vec<String>>,
+    /// Confirm all of them
+    #[arg(long)]
+    confirm_all: bool,
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
+    if args.confirmation.confirm_all || args.confirmation.confirm.is_some() {
+        return confirm(args.confirmation.confirm, args.data_dir, globals).await;
+    }
+
     let data_dir = args.data_dir.map_or_else(paths::data_dir, Ok)?;
     // The user as whom the recovery continues may be unable to read the certificates.
     let tls = globals.tls();
@@ -135,6 +163,32 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         from.display()
     ));
     print_created(&cluster, &created, globals)
+}
+
+/// Confirms credentials in the running cluster. Root is an admin at the socket of `up`. Under
+/// `serve`, each admin may be unconfirmed, so the secret in a node's data directory also counts.
+async fn confirm(
+    names: Option<Vec<String>>,
+    data_dir: Option<PathBuf>,
+    globals: Globals,
+) -> anyhow::Result<()> {
+    let format = globals.output;
+    let text = match &names {
+        Some(names) => format!("confirmed {}", names.join(", ")),
+        None => "confirmed all tokens and certificates".into(),
+    };
+
+    let response = match data_dir.filter(|dir| !is_of_up(dir)) {
+        Some(dir) => {
+            let (client, _opened) = client_with_secret(&dir, globals)?;
+            match client.confirm_credentials(names).await {
+                Err(error) if error.code() == Some(Code::Unauthenticated) => bail!(OTHER_NODE),
+                response => response,
+            }
+        }
+        None => globals.with_config()?.admin_client().await?.confirm_credentials(names).await,
+    };
+    output::print(format, &response.map_err(repeatable)?, || text)
 }
 
 fn describe_log(end: &LogEnd) -> String {

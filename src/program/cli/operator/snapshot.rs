@@ -13,7 +13,7 @@ use itertools::Itertools as _;
 use portwarden_client::{BackupError, BackupSummary};
 use portwarden_daemon::backup_files::{self, ScheduledBackup, check_destination, read_backup};
 use portwarden_daemon::paths;
-use portwarden_daemon::restore::{Created, NewCluster, Summary, check_cluster_is_down};
+use portwarden_daemon::restore::{Created, NewCluster, Summary, check_cluster_is_down, is_of_up};
 use portwarden_proto::v1;
 use serde::Serialize;
 use tempfile::NamedTempFile;
@@ -184,10 +184,16 @@ pub(crate) fn note_origin(created: &Created) {
     }
     if !created.access_tokens.is_empty() {
         output::note(&format!(
-            "the new cluster keeps the access tokens {}. The newest revocations may be lost: if \
-             you have revoked one of these, revoke it again. Join tokens are no longer valid",
+            "the new cluster keeps the access tokens {}. Join tokens are no longer valid",
             created.access_tokens.join(", ")
         ));
+    }
+    if created.needs_confirmation {
+        output::note(
+            "the newest revocations may be lost, so clients with a token or a certificate get no \
+             new grants yet. Once the cluster runs, pass those that are still valid to `portwarden \
+             recover --confirm NAME...`, or use --confirm-all",
+        );
     }
 
     output::note(&match &created.replaces {
@@ -226,7 +232,7 @@ pub(crate) fn print_created(
         } else {
             format!(" --listen {host}:7601 --ca ca.crt --cert NAME.crt --key NAME.key")
         };
-        let start = if cluster.is_of_up() {
+        let start = if is_of_up(&cluster.data_dir) {
             format!("up --data-dir {dir}")
         } else {
             format!(

@@ -7,6 +7,7 @@
 //! authenticates with a secret from the data directory of a node, so only somebody who can read
 //! that directory can run it.
 
+use std::fs::File;
 use std::io::Write as _;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,7 @@ use sha2::{Digest as _, Sha256};
 use tempfile::NamedTempFile;
 use tonic::Code;
 
-use crate::error::{CREATE_ADMIN, conflict, repeatable, usage};
+use crate::error::{CREATE_ADMIN, NOT_FOUND, conflict, repeatable, usage, with_hint};
 use crate::globals::Globals;
 use crate::layout::Kind::{Elastic, Fixed, Name, Wide};
 use crate::layout::Table;
@@ -58,8 +59,8 @@ pub enum Args {
     #[command(after_long_help = "Examples:
   portwarden token revoke team-a
 
-The command also succeeds if there is no such token. Streams that were opened
-with the token end, too.")]
+Streams that were opened with the token end, too. The exit code is 3 if there is
+no token with this name.")]
     Revoke {
         /// Name of the token
         name: String,
@@ -147,21 +148,22 @@ pub(crate) fn table(tokens: &[v1::AccessToken], format: Format) -> String {
 }
 
 async fn revoke(client: &Client, name: &str, format: Format) -> anyhow::Result<()> {
-    // The list must be read first, because the client may revoke its own token. Without the list,
-    // only the note is missing.
-    let tokens = client.tokens().await.unwrap_or_default();
+    // The list must be read first, because the client may revoke its own token. The name is not
+    // repeated in the error, because it may be a secret.
+    let tokens = client.tokens().await?;
+    if tokens.iter().all(|token| token.name != name) {
+        let hint = "pass the name that `portwarden token list` shows, and not the secret";
+        return Err(with_hint(NOT_FOUND, "no access token has this name".into(), hint));
+    }
+
+    // An earlier attempt of this call may have revoked it.
     let answer = client.revoke_token(name).await.map_err(repeatable)?;
-    if answer.revoked && is_last_admin(&tokens, name, wall_clock_ms()) {
+    let answer = v1::RevokeTokenResponse { revoked: true, ..answer };
+    if is_last_admin(&tokens, name, wall_clock_ms()) {
         output::note(&format!("no access token with the role admin is left; {CREATE_ADMIN}"));
     }
 
-    output::print(format, &answer, || {
-        if answer.revoked {
-            format!("revoked the token {name}")
-        } else {
-            format!("there is no token {name}")
-        }
-    })
+    output::print(format, &answer, || format!("revoked the token {name}"))
 }
 
 /// Returns true if the token with this name has the role admin, and no other valid token has it.
@@ -189,9 +191,14 @@ async fn create(args: Create, globals: Globals) -> anyhow::Result<()> {
     secret.deliver(token, created, globals.output)
 }
 
-async fn bootstrap(args: Bootstrap, globals: Globals) -> anyhow::Result<()> {
+/// Connects to the node with this data directory, and identifies itself with that node's secret.
+/// The file must stay open while the client is in use.
+pub(super) fn client_with_secret(
+    data_dir: &Path,
+    globals: Globals,
+) -> anyhow::Result<(Client, File)> {
     // The client reads a token by its path, and this one always leads to the opened file.
-    let opened = open_bootstrap_secret(&args.data_dir)?;
+    let opened = open_bootstrap_secret(data_dir)?;
     let node_secret = Some(format!("/proc/self/fd/{}", opened.as_raw_fd()).into());
     let globals =
         Globals { cert: None, key: None, token_file: node_secret, ..globals }.with_config()?;
@@ -203,7 +210,16 @@ async fn bootstrap(args: Bootstrap, globals: Globals) -> anyhow::Result<()> {
     }
 
     let options = Options { refresh_members_every: Duration::MAX, ..globals.client_options()? };
-    let client = Client::connect(endpoints, options)?;
+    Ok((Client::connect(endpoints, options)?, opened))
+}
+
+/// Explains why a node has refused the client of [`client_with_secret`].
+pub(super) const OTHER_NODE: &str =
+    "the secret in --data-dir belongs to another node than --endpoints";
+
+async fn bootstrap(args: Bootstrap, globals: Globals) -> anyhow::Result<()> {
+    let format = globals.output;
+    let (client, _opened) = client_with_secret(&args.data_dir, globals)?;
     let secret = Secret::new(TOKEN_PREFIX, args.file)?;
 
     // A recovered cluster can have the first tokens of its predecessors.
@@ -213,9 +229,7 @@ async fn bootstrap(args: Bootstrap, globals: Globals) -> anyhow::Result<()> {
         let created = client.bootstrap_token(&name, secret.hash()).await;
         match created.as_ref().err().and_then(ClientError::code) {
             Some(Code::AlreadyExists) => number += 1,
-            Some(Code::Unauthenticated) => {
-                bail!("the secret in --data-dir belongs to another node than --endpoints")
-            }
+            Some(Code::Unauthenticated) => bail!(OTHER_NODE),
             _ => break created,
         }
         name = format!("{FIRST_TOKEN}-{number}");
@@ -223,7 +237,7 @@ async fn bootstrap(args: Bootstrap, globals: Globals) -> anyhow::Result<()> {
 
     let role = Role::Admin.name().into();
     let token = v1::AccessToken { name, role, ..Default::default() };
-    secret.deliver(token, created, globals.output)
+    secret.deliver(token, created, format)
 }
 
 /// The secret text of a token that is being created.

@@ -115,6 +115,32 @@ impl From<Problem> for v1::Problem {
                      set-feature-level {FEATURE_LEVEL}`."
                 ),
             ),
+            Problem::CaKeyLost => message(
+                Kind::CaKeyLost,
+                None,
+                "no voter has the key of the CA, so no machine can join or renew its certificates",
+                "Copy ca/ca.key from the data directory of a former voter to that of a voter. If \
+                 no copy is left, restore a backup with `portwarden up --restore`, which creates \
+                 a new CA.",
+            ),
+            Problem::CredentialsUnconfirmed { tokens, token_count, has_certificates } => {
+                let more = if token_count > tokens.len() { ", …" } else { "" };
+                let tokens = (token_count > 0)
+                    .then(|| format!("the access tokens {}{more}", tokens.join(", ")));
+                let certificates = has_certificates.then(|| "the certificates of clients".into());
+                message(
+                    Kind::CredentialsUnconfirmed,
+                    None,
+                    format!(
+                        "{} can only keep and end their allocations, because the old cluster may \
+                         have revoked them in the lost changes",
+                        tokens.into_iter().chain(certificates).join(" and ")
+                    ),
+                    "On a node, run `portwarden recover --confirm NAME...` for those that are \
+                     still valid, and revoke the others. If none was revoked, `portwarden recover \
+                     --confirm-all` confirms all.",
+                )
+            }
             Problem::MemberOfOtherCluster { member, peer, why } => message(
                 Kind::TwoClusters,
                 of_member(member),

@@ -58,6 +58,13 @@ pub(crate) enum Problem {
     FeatureLevelOutdated {
         level: u32,
     },
+    CaKeyLost,
+    /// The cluster has inherited `token_count` access tokens, of which `tokens` has the first.
+    CredentialsUnconfirmed {
+        tokens: Vec<String>,
+        token_count: usize,
+        has_certificates: bool,
+    },
     /// The node at the address of a member belongs to another cluster.
     MemberOfOtherCluster {
         member: NodeId,

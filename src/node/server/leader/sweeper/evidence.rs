@@ -556,9 +556,10 @@ impl Facts<'_> {
     }
 
     fn released_and_unused(&self) -> Option<Evidence> {
-        // After the end of the `run`, a port in use is that of a foreign process.
+        // After a conflict, or the end of the `run`, a port in use is that of a foreign process.
         let run_has_ended = !self.held.is_confirmed() && self.handle_state == HandleState::Ended;
-        let is_unused = (self.ports_closed || run_has_ended) && self.gpus.count_as_vacant();
+        let has_foreign_port = run_has_ended || lingers_for(self.held, Cause::Conflict);
+        let is_unused = (self.ports_closed || has_foreign_port) && self.gpus.count_as_vacant();
         let proof = if self.may_load_unseen {
             Proof::For(self.confirm_within())
         } else {
@@ -1000,7 +1001,8 @@ impl WorkerEvidence {
                     is_proven: false,
                 },
             };
-            let is_shown = sample.shown.contains_key(held.name());
+            let is_shown =
+                sample.shown.contains_key(held.name()) && !planted::is(Bug::ShownGrantIgnored);
             streak.doubts = if is_shown { GONE_SAMPLES } else { streak.doubts.saturating_sub(1) };
             streak.is_proven = match proof {
                 Proof::Samples(samples) => streak.samples >= samples,

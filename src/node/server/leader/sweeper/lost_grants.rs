@@ -5,6 +5,7 @@
 //! show the grant. So the GPU counts as faulty, and the ports count as in use. The usual rules then
 //! quarantine them before the worker is verified, and an adoption passes those quarantines.
 
+use portwarden_planted::{self as planted, Bug};
 use portwarden_table::{InstanceName, Quarantine};
 
 use super::evidence::{InUse, Sample};
@@ -23,6 +24,10 @@ pub struct LostGrant {
 
 /// Adds the resources of the sample's lost grants to its ports in use and its faulty GPUs.
 pub(super) fn withhold(sample: &mut Sample) {
+    if planted::is(Bug::LostGrantIgnored) {
+        return;
+    }
+
     for LostGrant { name, pid, ports, gpus } in &sample.lost {
         for port in ports {
             sample.in_use.entry(*port).or_insert(InUse { listening: true, pid: *pid });
