@@ -11,31 +11,10 @@ from subprocess import CalledProcessError, Popen, call, check_call, check_output
 import pytest
 from nodes import BINARY, Cluster
 from playwright.sync_api import Page, Route, expect
+from steps import allocate, confirm, post, register, visit, waiting
 
 HOSTILE = "<img src=x onerror=alert(1)></div><script>alert(1)</script>"
 STAND_IN = Path(__file__).parents[2] / "src/worker/probes/stand_in.c"
-
-
-def visit(page: Page, link: str, route: str) -> None:
-    if page.url == "about:blank":
-        page.goto(link)
-        expect(page.get_by_text("Live", exact=True)).to_be_visible()
-    page.goto(f"{link.partition('#')[0]}#/{route}")
-
-
-def register(cluster: Cluster, name: str, model: str = "A100") -> None:
-    flags = [f"--address={name}.example", "--range=service=40000-40063"]
-    cluster.run("worker", "register", name, *flags, *[f"--gpu=memory=40GiB,model={model}"] * 2)
-
-
-def allocate(cluster: Cluster, name: str, worker: str, *flags: str) -> None:
-    cluster.run("allocate", name, f"--worker={worker}", "--bound", *flags)
-
-
-def confirm(page: Page, verb: str, what: str) -> None:
-    page.get_by_role("button", name=f"{verb} {what}").click()
-    page.get_by_role("dialog").get_by_role("button", name=verb).click()
-    expect(page.get_by_role("dialog")).to_be_hidden()
 
 
 def test_keyboard_finds_a_port_and_its_earlier_holder(
@@ -112,7 +91,10 @@ def test_narrow_bars_show_how_their_names_differ(page: Page, link: str, cluster:
     for name in ["alice/llm-1", "alice/llm-2", "alice/llm-10", "bob/eval"]:
         allocate(cluster, name, "narrow", "--gpu=0", "--gpu-memory=4GiB")
     visit(page, link, "worker?name=narrow")
-    expect(page.locator(".grants .grant")).to_have_text(["1", "2", "10", "eval"])
+    bars = page.locator(".grants .grant")
+    expect(bars).to_have_text(["llm-1", "llm-2", "llm-10", "eval"])
+    # These parts stay visible if a bar is too narrow for the whole name.
+    expect(bars.locator(".shortened > :last-child")).to_have_text(["1", "2", "10", "eval"])
 
 
 def test_unlisted_instance_can_be_stopped(page: Page, link: str, cluster: Cluster) -> None:
@@ -131,13 +113,7 @@ def test_unhealthy_server_shows_its_age(page: Page, link: str, cluster: Cluster)
     visit(page, link, "worker?name=health")
 
     request = {"name": "broken", "token": cluster.run("get", "broken")["token"]}
-    response = page.request.post(
-        f"https://{cluster.endpoints[0]}/portwarden.v1.Allocator/SetHealth",
-        data={**request, "unhealthy": True, "reason": HOSTILE},
-        headers={"Authorization": f"Bearer {cluster.token_file.read_text()}"},
-        ignore_https_errors=True,
-    )
-    expect(response).to_be_ok()
+    post(page, cluster, "Allocator/SetHealth", {**request, "unhealthy": True, "reason": HOSTILE})
 
     expect(page.get_by_role("row", name="broken")).to_contain_text("unhealthy for ")
     visit(page, link, "allocation?name=broken")
@@ -237,15 +213,11 @@ def test_gpu_that_is_reserved_for_a_waiting_request_is_not_free(
 ) -> None:
     register(cluster, "reserving")
     allocate(cluster, "half", "reserving", "--gpus=1")
-    flags = ["allocate", "both", "--worker=reserving", "--gpus=2", "--wait=5m"]
-    with Popen([BINARY, *flags, *cluster.client_flags]) as waiting:
-        try:
-            visit(page, link, "worker?name=reserving")
-            expect(page.get_by_text("reserved for both")).to_be_visible()
-            visit(page, link, "fleet?q=reserving")
-            expect(page.get_by_text("of 2 · 1 held · 1 reserved")).to_be_visible()
-        finally:
-            waiting.terminate()
+    with waiting(cluster, "both", "--worker=reserving", "--gpus=2"):
+        visit(page, link, "worker?name=reserving")
+        expect(page.get_by_text("reserved for both")).to_be_visible()
+        visit(page, link, "fleet?q=reserving")
+        expect(page.get_by_text("of 2 · 1 held · 1 reserved")).to_be_visible()
 
 
 def test_hostile_text_stays_text(page: Page, link: str, cluster: Cluster) -> None:

@@ -65,20 +65,30 @@ def test_services_in_trouble_lead_to_their_causes(page: Page, link: str) -> None
     expect(page.locator("main")).to_contain_text("exit code 1")
 
 
+def test_first_page_counts_the_services_in_trouble(page: Page, link: str) -> None:
+    page.goto(link)
+    troubled = page.locator(".tile", has_text="Services in trouble")
+    expect(troubled.locator("strong")).to_have_text("3")
+    troubled.click()
+    expect(page.get_by_role("row").filter(has_text=re.compile("degraded|stuck"))).to_have_count(3)
+
+
 def test_lost_worker_does_not_look_idle(page: Page, link: str) -> None:
     page.goto(link)
     card = page.get_by_role("article").filter(has_text="gpu5")
     expect(card).to_contain_text("Programs may still run")
     expect(card).to_contain_text("? / 40 GiB")
-    expect(card.get_by_text("unavailable")).to_have_count(2)
+    expect(card.get_by_text("unavailable", exact=True)).to_have_count(2)
     assert "%" not in card.inner_text()
+    assert "free" not in card.inner_text()
 
 
 def test_numbers_of_gpus_add_up(page: Page, link: str) -> None:
     page.goto(link)
     tile = page.get_by_role("link").filter(has_text="Free GPUs")
     expect(tile).to_contain_text(re.compile(r"\d held.* \d+ unavailable"))
-    free, total, *others = map(int, re.findall(r"\d+", tile.inner_text()))
+    # With "?", no GPU is known to be free, and the unknown ones are among the others.
+    free, total, *others = map(int, re.findall(r"\d+", tile.inner_text().replace("?", "0")))
     assert free + sum(others) == total
 
 

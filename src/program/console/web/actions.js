@@ -1,9 +1,15 @@
 // The changes that the console can make. Each one needs a confirmation in a dialog.
 //
 // A button appears only if the caller seems to have the right for it. The cluster makes the real decision.
+//
+// The calls are idempotent, so they also succeed if their object is gone. Each action therefore reads its object first,
+// and reports what the cluster has responded.
 
 import { call, itemsOf, listPages, Refusal, toError } from "./api.js";
-import { h, patch } from "./dom.js";
+import { h, patch, restoreFocus } from "./dom.js";
+import { count } from "./format.js";
+import { allocationsByWorker } from "./live.js";
+import { toWorker } from "./messages.js";
 import { ownerName } from "./owners.js";
 import { status } from "./poll.js";
 import { notice, sentence } from "./widgets.js";
@@ -16,8 +22,7 @@ import { notice, sentence } from "./widgets.js";
  * @property {string} verb
  * @property {string} object
  * @property {string} effect The dialog explains the action with this text.
- * @property {string} done The page shows this text after a success.
- * @property {(reason?: string) => Promise<unknown>} perform
+ * @property {(reason?: string) => Promise<string>} perform Returns the text that the page shows after a success.
  * @property {boolean} [hasReason] The dialog asks for a reason.
  */
 
@@ -30,6 +35,12 @@ document.body.append(dialog, report);
 
 /** @type {number | undefined} */
 let reportTimer;
+
+/**
+ * The error of an action whose object is gone.
+ * @param {string} fact
+ */
+const gone = (fact) => new Refusal({ code: "not_found", message: `${fact} Nothing was changed.` });
 
 /** A cluster without TLS has no roles. */
 function isOperator() {
@@ -58,7 +69,8 @@ function button(action) {
 }
 
 /** @param {Action} action */
-function ask({ verb, object, effect, done, perform, hasReason }) {
+function ask({ verb, object, effect, perform, hasReason }) {
+  const opener = document.activeElement;
   /** @param {{ isBusy?: boolean, error?: string }} state */
   const show = ({ isBusy, error }) => {
     const buttons = h(
@@ -84,11 +96,14 @@ function ask({ verb, object, effect, done, perform, hasReason }) {
   const submit = async (event) => {
     event.preventDefault();
     show({ isBusy: true });
+    let done;
     try {
-      await perform(dialog.querySelector("input")?.value);
+      done = await perform(dialog.querySelector("input")?.value);
     } catch (error) {
       // Without a response of the gateway, the request may still have arrived.
-      return show({ error: error instanceof Refusal ? error.message : `outcome unknown: ${toError(error).message}` });
+      show({ error: error instanceof Refusal ? error.message : `outcome unknown: ${toError(error).message}` });
+      // The buttons lost the focus while they were disabled.
+      return restoreFocus(dialog.querySelector("button"));
     }
     dialog.close();
     patch(report, [h("p", done)]);
@@ -97,6 +112,7 @@ function ask({ verb, object, effect, done, perform, hasReason }) {
   };
   patch(dialog, []);
   show({});
+  dialog.onclose = () => restoreFocus(opener);
   dialog.showModal();
 }
 
@@ -104,32 +120,53 @@ function ask({ verb, object, effect, done, perform, hasReason }) {
  * The cluster sends the token of an allocation only to callers that can change it.
  * @param {Allocation} allocation
  */
-export function stopButton({ name, token, owner, worker, stop }) {
+export function stopButton(allocation) {
+  const { name, uid, token, stop } = allocation;
+  /** @param {string} [reason] */
+  const perform = async (reason) => {
+    const listed = itemsOf(await listPages("Allocator/List", { namePrefix: name }), "allocations");
+    if (!listed.some((held) => held.name === name && held.uid === uid)) throw gone(`${name} has already ended.`);
+    const response = await call("Allocator/Stop", { name, token, reason });
+    return response.allocation ? `${name} was asked to stop.` : `${name} has ended.`;
+  };
   return (
     token &&
     (!stop || stop.cause === "UNLISTED") &&
-    button({
-      verb: "Stop",
-      object: name,
-      effect: `This asks the program of ${ownerName(owner)} on ${worker} to end. \`portwarden run\` sends it SIGTERM, and later SIGKILL. It keeps its ports and GPUs until it has ended.`,
-      done: `${name} was asked to stop.`,
-      perform: (reason) => call("Allocator/Stop", { name, token, reason }),
-      hasReason: true,
-    })
+    button({ verb: "Stop", object: name, effect: stopEffect(allocation), perform, hasReason: true })
   );
+}
+
+/** @param {Allocation} allocation */
+function stopEffect({ owner, worker, holder, supervised, service }) {
+  if (holder?.hold)
+    return `This ends the hold of ${ownerName(owner)} on ${worker}. Its GPUs stay held while they are seen in use.`;
+  const hasRun = supervised || holder?.run || holder?.job || holder?.handover;
+  return [
+    `This asks the program of ${ownerName(owner)} on ${worker} to end.`,
+    hasRun
+      ? "`portwarden run` sends it SIGTERM, and later SIGKILL."
+      : "No `portwarden run` supervises it, so its owner or its scheduler must end it.",
+    "It keeps its ports and GPUs until it has ended.",
+    ...(service ? [`The scheduler of ${service} then starts another server, as long as it wants one.`] : []),
+  ].join(" ");
 }
 
 /** @param {Request} request */
 export function dequeueButton(request) {
   const { name, names, ticket, owner } = request;
+  const perform = async () => {
+    const listed = itemsOf(await listPages("Queue/List", { namePrefix: name }), "requests");
+    if (!listed.some((waiting) => waiting.ticket === ticket)) throw gone(`${name} no longer waits.`);
+    await call("Allocator/Stop", { name, token: ticket });
+    return `${name} has left the queue.`;
+  };
   return (
     mayStopRequest(request) &&
     button({
       verb: "Stop",
       object: names.join(", "),
       effect: `This takes the request of ${ownerName(owner)} out of the queue. It loses its place.`,
-      done: `${name} has left the queue.`,
-      perform: () => call("Allocator/Stop", { name, token: ticket }),
+      perform,
     })
   );
 }
@@ -147,7 +184,6 @@ export function stopArrayButton(job) {
       verb: "Stop array",
       object: array,
       effect: `This ends all running jobs of this array of ${ownerName(owner)}, and cancels all waiting ones, also those that are not in the queue yet.`,
-      done: `The jobs of ${array} were asked to stop.`,
       perform: (reason) => stopArray(array, reason),
       hasReason: true,
     })
@@ -168,40 +204,67 @@ async function stopArray(array, reason) {
   const stop = (name, token) => call("Allocator/Stop", { name, token, reason, kind: "ARRAY" });
 
   // The last request leaves first, so that none gets the GPUs of another one.
-  const requests = itemsOf(await listPages("Queue/List", { namePrefix: array }), "requests");
-  for (const { names, ticket } of requests.filter(isInArray).reverse()) {
+  const requests = itemsOf(await listPages("Queue/List", { namePrefix: array }), "requests").filter(isInArray);
+  for (const { names, ticket } of requests.toReversed()) {
     await stop(names[0], ticket).catch((error) => {
       // The request was granted meanwhile, so the next listing has it.
       if (error.code !== "failed_precondition") throw error;
     });
   }
 
-  const allocations = itemsOf(await listPages("Allocator/List", { namePrefix: array }), "allocations");
-  for (const { name, token } of allocations.filter(isInArray)) await stop(name, token);
+  const held = itemsOf(await listPages("Allocator/List", { namePrefix: array }), "allocations").filter(isInArray);
+  for (const { name, token } of held) await stop(name, token);
+
+  if (requests.length + held.length === 0) throw gone(`No job of ${array} runs or is in the queue.`);
+  return `The jobs of ${array} were asked to stop.`;
 }
 
-/** @type {[Worker["phase"], string, string][]} */
+/** @type {[Worker["phase"], string, (worker: Worker) => string][]} */
 const PHASE_CHANGES = [
-  ["READY", "Uncordon", "The worker gets new allocations again."],
-  ["CORDONED", "Cordon", "The worker gets no new allocations. The existing ones continue."],
-  ["DRAINING", "Drain", "The worker gets no new allocations, and is marked to become empty. This stops no program."],
+  ["READY", "Uncordon", uncordonEffect],
+  ["CORDONED", "Cordon", () => "The worker gets no new allocations. The existing ones continue."],
+  ["DRAINING", "Drain", drainEffect],
 ];
+
+/** @param {Worker} worker */
+function uncordonEffect({ phase, phaseBefore }) {
+  return `The worker gets new allocations again${phaseBefore ? `, once it is no longer ${phase.toLowerCase()}` : ""}.`;
+}
+
+/** @param {Worker} worker */
+function drainEffect({ name }) {
+  const services = (allocationsByWorker().get(name) ?? []).flatMap(({ service }) => service ?? []);
+  const servers = [...Map.groupBy(services, String)].map(
+    ([service, all]) => `${count(all.length, "server")} of ${service}`,
+  );
+  return [
+    "The worker gets no new allocations.",
+    `The servers of services are stopped here, and replaced on other workers. This worker has ${servers.join(", ") || "none now"}.`,
+    "A server can stop before its replacement is ready. All other programs continue.",
+  ].join(" ");
+}
 
 /**
  * A lost or unverified worker changes the phase to which it returns.
  * @param {Worker} worker
  */
-export function phaseButtons({ name, phase, phaseBefore = phase }) {
+export function phaseButtons(worker) {
+  const { name, phase, phaseBefore = phase } = worker;
   const changes = PHASE_CHANGES.filter(([next]) => isOperator() && next !== phaseBefore);
   return changes.map(([next, verb, effect]) =>
-    button({
-      verb,
-      object: name,
-      effect,
-      done: `${name} is set to ${next.toLowerCase()}.`,
-      perform: () => call("Workers/SetPhase", { name, phase: next }),
-    }),
+    button({ verb, object: name, effect: effect(worker), perform: () => setPhase(name, next) }),
   );
+}
+
+/**
+ * @param {string} name
+ * @param {Worker["phase"]} next
+ */
+async function setPhase(name, next) {
+  const { phase, phaseBefore } = (await call("Workers/SetPhase", { name, phase: next })).worker;
+  return phaseBefore
+    ? `${name} is still ${phase.toLowerCase()}. It will be ${phaseBefore.toLowerCase()} when it returns.`
+    : `${name} is ${phase.toLowerCase()}.`;
 }
 
 /**
@@ -211,6 +274,15 @@ export function phaseButtons({ name, phase, phaseBefore = phase }) {
  * @param {{ ports?: number[], gpus?: number[] }} target
  */
 export function liftButton(worker, what, target) {
+  const perform = async () => {
+    const { gpus, ranges } = toWorker((await call("Workers/Get", { name: worker })).worker);
+    const isQuarantined =
+      gpus.some(({ index, quarantine }) => quarantine && target.gpus?.includes(index)) ||
+      ranges.some(({ quarantined }) => quarantined.some(({ number }) => target.ports?.includes(number)));
+    if (!isQuarantined) throw gone(`The quarantine of ${what} on ${worker} has already ended.`);
+    await call("Workers/LiftQuarantine", { worker, ...target });
+    return `The quarantine of ${what} on ${worker} is lifted.`;
+  };
   return (
     isOperator() &&
     button({
@@ -218,8 +290,7 @@ export function liftButton(worker, what, target) {
       object: `the quarantine of ${what} on ${worker}`,
       effect:
         "The cluster can then grant it again. Remove the cause first: if an agent still finds it, the quarantine returns.",
-      done: `The quarantine of ${what} on ${worker} is lifted.`,
-      perform: () => call("Workers/LiftQuarantine", { worker, ...target }),
+      perform,
     })
   );
 }

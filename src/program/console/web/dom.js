@@ -58,6 +58,15 @@ export function h(selector, ...rest) {
 export const valueOf = ({ target }) => /** @type {HTMLInputElement | HTMLSelectElement} */ (target).value;
 
 /**
+ * Gives the focus back to an element. If it is gone, the keyboard continues at the heading of the page.
+ * @param {Element | null} element
+ */
+export function restoreFocus(element) {
+  const target = element?.isConnected ? element : document.querySelector("h1");
+  if (target instanceof HTMLElement) target.focus({ preventScroll: true });
+}
+
+/**
  * Makes the children of `parent` match `views`.
  * @param {Element} parent
  * @param {(View | string)[]} views

@@ -116,18 +116,17 @@ export function portNumbers({ ports }) {
 }
 
 /**
- * Maps each name to its end, without its user and the words that begin another name too: "alice/llm-3" becomes "3".
+ * Maps each name to its end, without the words that begin another name too. Beside "llm-2", the end of "llm-3" is "3".
  * @param {string[]} names
  */
 export function distinctEnds(names) {
   const sorted = [...new Set(names)].sort(compare);
-  const words = sorted.map((name) => name.match(/^[^/]*\/|(\d+|[A-Z]?[a-z]+|.)[-._:/]*/g) ?? [name]);
+  const words = sorted.map((name) => name.match(/(\d+|[A-Z]?[a-z]+|.)[-._:/ ]*/g) ?? [name]);
   /** @type {(own: string[], at: number) => string} */
   const end = (own, at) => {
     /** @param {string[]} other */
     const shared = (other = []) => own.findIndex((word, place) => word !== other[place] || place === own.length - 1);
-    const user = own[0].endsWith("/") ? 1 : 0;
-    return own.slice(Math.max(user, shared(words[at - 1]), shared(words[at + 1]))).join("");
+    return own.slice(Math.max(shared(words[at - 1]), shared(words[at + 1]))).join("");
   };
   return new Map(words.map((own, at) => [sorted[at], end(own, at)]));
 }

@@ -4,6 +4,7 @@ import { h } from "./dom.js";
 import { age, byName, distinctEnds, duration, gib, percent, spans, sum, timeUntil } from "./format.js";
 import { ownerName, ownerStyle } from "./owners.js";
 import { href } from "./route.js";
+import { shortened } from "./widgets.js";
 
 /** @import { Allocation, Usage, Worker } from "./messages.js" */
 
@@ -16,10 +17,11 @@ const NARROW_FRACTION = 0.4;
  * Joins the GPUs of a worker with their holders and their usage. `usage` is absent where it is unknown.
  *
  * The `state` is "quarantined", "held", "free", "reserved" for a waiting request, or "unavailable" if the worker accepts
- * no allocations or a foreign process uses the GPU.
+ * no allocations or a foreign process uses the GPU. Only the usage has the reservations, so a vacant GPU is "unknown"
+ * until the usage is newer than its vacancy.
  * @param {Worker} worker
  * @param {Allocation[]} allocations
- * @param {Usage} [workerUsage]
+ * @param {Usage & { vacated: number[] }} [workerUsage]
  */
 export function gpusOf(worker, allocations, workerUsage) {
   const shares = allocations.flatMap((allocation) => allocation.gpus.map((share) => ({ ...share, allocation })));
@@ -36,7 +38,8 @@ export function gpusOf(worker, allocations, workerUsage) {
       usedBytes: usage?.holders.find(({ name }) => name === allocation.name)?.usedBytes,
     }));
     const reservedFor = workerUsage?.reservedFor?.[gpu.index];
-    const unheld = reservedFor ? "reserved" : gpu.foreignUse ? "unavailable" : "free";
+    const unreserved = workerUsage && !workerUsage.vacated.includes(gpu.index) ? "free" : "unknown";
+    const unheld = reservedFor ? "reserved" : gpu.foreignUse ? "unavailable" : unreserved;
     const vacant = worker.phase === "READY" ? unheld : "unavailable";
     const state = gpu.quarantine ? "quarantined" : holders.length > 0 ? "held" : vacant;
     return { ...gpu, holders, usage, state, reservedFor, grantedBytes: sum(holders, (holder) => holder.grantedBytes) };
@@ -74,7 +77,7 @@ export function models({ gpus }) {
 export function gpuRows(worker, gpus, owner) {
   if (gpus.length === 0) return;
   const groups = linkGroups(worker);
-  const shortNames = distinctEnds(gpus.flatMap(({ holders }) => holders.map(({ allocation }) => allocation.name)));
+  const ends = distinctEnds(gpus.flatMap(({ holders }) => holders.map(({ allocation }) => shortName(allocation))));
   const head = h("div.gpu.head", h("span", "GPU"), h("span"), h("span", "used / granted"), h("span", "busy"));
   /** @param {Gpu} gpu */
   const row = (gpu) =>
@@ -85,7 +88,7 @@ export function gpuRows(worker, gpus, owner) {
         gpu,
         groups.find((group) => group.has(gpu.index)),
       ),
-      h("div.bars", grantBar(gpu, owner, shortNames), usageBar(gpu)),
+      h("div.bars", grantBar(gpu, owner, ends), usageBar(gpu)),
       memory(gpu),
       activity(gpu),
       foreignProcesses(gpu),
@@ -105,16 +108,25 @@ function index({ index }, group) {
 }
 
 /**
+ * Leaves out the user, whom the colour shows. The server "erin/llm-3fa9c1-2.1b7" becomes its service and slot: "llm 2".
+ * @param {Allocation} allocation
+ */
+function shortName({ name, service, slot }) {
+  return (service && slot ? `${service} ${slot.split("-").at(-1)}` : name).replace(/^[^/]*\/(?=.)/, "");
+}
+
+/**
  * @param {Gpu} gpu
  * @param {string | undefined} owner
- * @param {Map<string, string>} shortNames
+ * @param {Map<string, string>} ends
  */
-function grantBar({ state, holders, quarantine, reservedFor, foreignUse }, owner, shortNames) {
+function grantBar({ state, holders, quarantine, reservedFor, foreignUse }, owner, ends) {
   /** @param {Gpu["holders"][number]} holder */
   const grant = ({ allocation, fraction, grantedBytes, usedBytes }) => {
     const { name, program = "unknown program", grantedAtMs, endsAtMs } = allocation;
     const left = endsAtMs ? `, ${timeUntil(endsAtMs)} left` : "";
     const used = usedBytes === undefined ? "usage unknown" : `${gib(usedBytes)} GiB used`;
+    const short = shortName(allocation);
     const isNarrow = fraction < NARROW_FRACTION;
     return h(
       isNarrow ? "a.grant.owned.narrow" : "a.grant.owned",
@@ -122,16 +134,17 @@ function grantBar({ state, holders, quarantine, reservedFor, foreignUse }, owner
         key: name,
         class: owner && owner !== allocation.owner && "faded",
         href: href("allocation", { name }),
-        "aria-label": isNarrow && name,
+        "aria-label": isNarrow && (allocation.service ? `${short} (${name})` : name),
         title: `${name} of ${ownerName(allocation.owner)}: ${program} for ${age(grantedAtMs)}${left}, ${gib(grantedBytes)} GiB granted, ${used}`,
         style: { ...ownerStyle(allocation.owner), width: percent(fraction, 1) },
       },
-      isNarrow ? h("b", shortNames.get(name)) : [h("b", name), " ", ownerName(allocation.owner) + left],
+      isNarrow ? h("b", shortened(short, ends.get(short))) : [h("b", name), " ", ownerName(allocation.owner) + left],
     );
   };
   /** @type {Record<string, string>} */
   const texts = {
     quarantined: `quarantined: ${quarantine?.reason ?? "no reason"}`,
+    unknown: "?",
     reserved: `reserved for ${reservedFor}`,
     unavailable: foreignUse ? "in foreign use: granted last" : "unavailable",
   };

@@ -4,8 +4,10 @@
 // again. It stays on the screen meanwhile, and `connection` marks it as outdated.
 
 import { call, itemsOf, listPages, toError, watch } from "./api.js";
+import { portNumbers } from "./format.js";
 import { toAllocation, toWorker } from "./messages.js";
 import { hueOf } from "./owners.js";
+import { noteVacancy } from "./poll.js";
 
 /** @import { Allocation, Worker } from "./messages.js" */
 /** @import * as wire from "./wire.js" */
@@ -102,8 +104,20 @@ async function listAndWatch(stopped, onChange) {
  * @param {number} revision
  */
 function applyToWorker(kind, worker, revision) {
-  if (kind === "WORKER_REMOVED") live.workers.delete(worker.name);
-  else storeWorker(worker, revision);
+  if (kind === "WORKER_REMOVED") return void live.workers.delete(worker.name);
+  const before = openGpus(live.workers.get(worker.name));
+  storeWorker(worker, revision);
+  const opened = openGpus(live.workers.get(worker.name)).difference(before);
+  noteVacancy({ worker: worker.name, gpus: [...opened], ports: [] });
+}
+
+/**
+ * Returns the indexes of the GPUs that accept allocations.
+ * @param {Worker} [worker]
+ */
+function openGpus(worker) {
+  const open = worker?.phase === "READY" ? worker.gpus.filter(({ quarantine }) => !quarantine) : [];
+  return new Set(open.map(({ index }) => index));
 }
 
 /**
@@ -117,6 +131,12 @@ function applyToAllocation(kind, allocation, isNew) {
   const mayTakeKeptPort = kind === "ALLOCATED" && worker?.ranges.some(({ closingCount }) => closingCount > 0);
   if ((hasEnded && worker?.hasAgent) || mayTakeKeptPort) outdated.add(allocation.worker);
   if (!isNew) return;
+
+  const before = live.allocations.get(allocation.name);
+  if (before && (hasEnded || kind === "SWAPPED")) {
+    const gpus = before.gpus.map(({ index }) => index);
+    noteVacancy({ worker: before.worker, name: before.name, gpus, ports: portNumbers(before) });
+  }
   if (hasEnded) live.allocations.delete(allocation.name);
   else live.allocations.set(allocation.name, toAllocation(allocation));
 }

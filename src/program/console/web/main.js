@@ -5,7 +5,7 @@
 // once a second. The files need no build step.
 
 import { takeSecret, toError } from "./api.js";
-import { h, patch, valueOf } from "./dom.js";
+import { h, patch, restoreFocus, valueOf } from "./dom.js";
 import { exactTime } from "./format.js";
 import { connection, follow, live } from "./live.js";
 import { ownerName } from "./owners.js";
@@ -68,7 +68,7 @@ function header(route) {
     searchField(route),
     h(
       "div.session",
-      caller && h("span", { title: caller }, `${ownerName(caller)} (${role})`),
+      caller && h("span.caller", { title: caller }, `${ownerName(caller)} (${role})`),
       h("span.connection", { class: tone }, connection()),
     ),
   );
@@ -87,7 +87,7 @@ function searchField({ page, params }) {
   return h(
     "div.search",
     { role: "search" },
-    h("input", { ...props, placeholder: "Search port, name, owner or label", value, oninput }),
+    h("input", { ...props, placeholder: "Search port, address, name or label", value, oninput }),
   );
 }
 
@@ -146,7 +146,10 @@ let earliestDrawMs = 0;
 
 function draw() {
   const startMs = performance.now();
+  const focused = document.activeElement;
   withPolls(() => patch(find("#app"), view(currentRoute())), drawSoon);
+  // An element loses the focus when it is moved or removed.
+  if (document.activeElement !== focused) restoreFocus(focused);
   document.title = `${find("h1").textContent} · portwarden`;
   const endMs = performance.now();
   earliestDrawMs = endMs + Math.max(PAUSE_MIN_MS, PAUSE_FACTOR * (endMs - startMs));

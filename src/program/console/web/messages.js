@@ -77,6 +77,7 @@ export function toAllocation(json) {
     ...jobAndRank(json),
     ...sharedFields(json),
     array: json.holder?.job?.array,
+    service: json.labels?.["portwarden/service"],
     ports: json.ports ?? [],
     unhealthy: json.unhealthy && withNumbers(json.unhealthy, "atMs"),
     endsAtMs: fromNow(json.remainingMs),
@@ -150,6 +151,7 @@ export function toRequest(json) {
   return {
     ...request,
     name: json.names[0],
+    labels: labels(json.labels),
     owner: json.owner ?? "",
     array: json.holder?.job?.array,
     startsAtMs: fromNow(json.startsInMs),

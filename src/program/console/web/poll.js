@@ -2,6 +2,9 @@
 //
 // A page calls these functions each time it is drawn, and gets `{ value }`, `{ error }`, or `{}` while the data loads.
 // Data is loaded again as long as a page asks for it. An error replaces the value, so an old value never looks current.
+//
+// The watch is ahead of this data. For example, it reports a release at once, while the last usage does not yet show
+// that the queue has reserved the GPU. So a result lists the vacancies that it has `missed`, and is loaded again soon.
 
 import { call, itemsOf, listPages } from "./api.js";
 import { toOwner, toRecord, toRequest, toService, toStatus, toSum, toUsage, withNumbers } from "./messages.js";
@@ -11,7 +14,22 @@ import { toOwner, toRecord, toRequest, toService, toStatus, toSum, toUsage, with
 
 /**
  * @template Value
- * @typedef {{ value?: Value, error?: Error }} Polled
+ * @typedef {{ value?: Value, error?: Error, missed?: Vacancy[] }} Polled
+ */
+
+/**
+ * GPUs and ports that have just lost their holder `name`, or have just been opened for allocations.
+ * @typedef {{ worker: string, name?: string, gpus: number[], ports: number[] }} Vacancy
+ */
+
+/**
+ * @typedef {object} Entry
+ * @property {Polled<unknown>} result
+ * @property {Vacancy[]} missed The vacancies since the start of the load of `result`.
+ * @property {(vacancy: Vacancy) => boolean} dependsOn
+ * @property {number} startMs The start of the last load.
+ * @property {{ earliestMs: number, dueMs: number }} [next] The time of the next load. Absent during a load.
+ * @property {boolean} isUsed
  */
 
 /**
@@ -34,12 +52,13 @@ const LATE_MS = 6000;
 const HISTORY_INTERVAL_MS = 10_000;
 /** The pause after a load is at least this many times its duration, so a large cluster gets fewer requests. */
 const PAUSE_FACTOR = 4;
+const PAUSE_MIN_MS = 500;
 const PAUSE_MAX_MS = 20_000;
 /** A query of the history ends after this number of records or pages. */
 const RECORDS_MAX = 5000;
 const PAGES_MAX = 20;
 
-/** @type {Map<string, { result: Polled<unknown>, dueAtMs: number, startMs: number, isUsed: boolean }>} */
+/** @type {Map<string, Entry>} */
 const entries = new Map();
 /** @type {() => void} */
 let onChange;
@@ -60,21 +79,36 @@ export function withPolls(draw, redraw) {
 export const forgetPolls = () => entries.clear();
 
 /**
+ * Marks the data that a vacancy outdates.
+ * @param {Vacancy} vacancy
+ */
+export function noteVacancy(vacancy) {
+  for (const entry of entries.values()) if (entry.dependsOn(vacancy)) entry.missed.push(vacancy);
+}
+
+/**
  * @template Value
  * @param {string} key
  * @param {() => Promise<Value>} load
+ * @param {Entry["dependsOn"]} dependsOn
  */
-function poll(key, load, intervalMs = INTERVAL_MS) {
-  const entry = entries.get(key) ?? { result: {}, dueAtMs: 0, startMs: 0, isUsed: true };
+function poll(key, load, dependsOn = () => false, intervalMs = INTERVAL_MS) {
+  const next = { earliestMs: 0, dueMs: 0 };
+  /** @type {Entry} */
+  const entry = entries.get(key) ?? { result: {}, missed: [], dependsOn, startMs: 0, next, isUsed: true };
   entries.set(key, Object.assign(entry, { isUsed: true }));
   const startMs = Date.now();
-  if (startMs >= entry.dueAtMs) {
-    Object.assign(entry, { dueAtMs: Infinity, startMs });
+  if (entry.next && startMs >= (entry.missed.length > 0 ? entry.next.earliestMs : entry.next.dueMs)) {
+    Object.assign(entry, { next: undefined, startMs });
+    const covered = entry.missed.length;
     /** @param {Polled<Value>} result */
     const finish = (result) => {
-      const pauseMs = Math.min(PAUSE_FACTOR * (Date.now() - startMs), PAUSE_MAX_MS);
+      const endMs = Date.now();
+      const pauseMs = Math.min(Math.max(PAUSE_FACTOR * (endMs - startMs), PAUSE_MIN_MS), PAUSE_MAX_MS);
+      const dueMs = endMs + (result.error ? INTERVAL_MS : Math.max(intervalMs, pauseMs));
       entry.result = result;
-      entry.dueAtMs = Date.now() + (result.error ? INTERVAL_MS : Math.max(intervalMs, pauseMs));
+      entry.missed = entry.missed.slice(covered);
+      entry.next = { earliestMs: Math.min(endMs + pauseMs, dueMs), dueMs };
       onChange();
     };
     load().then(
@@ -82,7 +116,7 @@ function poll(key, load, intervalMs = INTERVAL_MS) {
       (error) => finish({ error }),
     );
   }
-  return /** @type {Polled<Value>} */ (entry.result);
+  return /** @type {Polled<Value>} */ ({ ...entry.result, missed: entry.missed });
 }
 
 export const status = () => poll("status", async () => toStatus(await call("Cluster/Status", {})));
@@ -90,13 +124,22 @@ export const status = () => poll("status", async () => toStatus(await call("Clus
 /** Whether the current request for the status takes so long that the last result is outdated. */
 export function isStatusLate() {
   const entry = entries.get("status");
-  return entry?.dueAtMs === Infinity && Date.now() - entry.startMs > LATE_MS;
+  return entry !== undefined && !entry.next && Date.now() - entry.startMs > LATE_MS;
 }
 
-/** Returns the usage by the name of the worker. It is empty while the usage is unknown. */
+/**
+ * Returns the usage by the name of the worker. It is empty while the usage is unknown. `vacated` has the indexes of the
+ * GPUs that have become vacant since.
+ */
 export function usage(worker = "") {
   const load = async () => itemsOf(await listPages("Workers/ListUsage", { worker }), "workers").map(toUsage);
-  return new Map(poll(`usage ${worker}`, load).value?.map((of) => [of.worker, of]));
+  /** @param {Vacancy} vacancy */
+  const dependsOn = (vacancy) => vacancy.gpus.length > 0 && (!worker || vacancy.worker === worker);
+  const { value = [], missed = [] } = poll(`usage ${worker}`, load, dependsOn);
+  const missedOn = Map.groupBy(missed, (vacancy) => vacancy.worker);
+  /** @param {string} name */
+  const vacated = (name) => missedOn.get(name)?.flatMap(({ gpus }) => gpus) ?? [];
+  return new Map(value.map((of) => [of.worker, { ...of, vacated: vacated(of.worker) }]));
 }
 
 /** Returns all services, or those of one name with their servers. */
@@ -135,7 +178,13 @@ function pollHistory(method, { spanMs, untilMs, ...filter }, convert) {
     const pages = await listPages(method, { filter: { ...filter, sinceMs, untilMs } }, isEnough);
     return { ...convert(pages), ...coverage(pages, sinceMs, endMs) };
   };
-  return poll(JSON.stringify([method, spanMs, untilMs, filter]), load, HISTORY_INTERVAL_MS);
+  /** @param {Vacancy} vacancy */
+  const dependsOn = ({ name, worker, ports }) =>
+    name !== undefined &&
+    (!filter.name || filter.name === name) &&
+    (!filter.worker || filter.worker === worker) &&
+    (!filter.port || ports.includes(Number(filter.port)));
+  return poll(JSON.stringify([method, spanMs, untilMs, filter]), load, dependsOn, HISTORY_INTERVAL_MS);
 }
 
 /**

@@ -38,9 +38,11 @@ export function portCounts(range, allocations) {
  */
 export function portStrips(worker, allocations) {
   return worker.ranges.map((range) => {
-    const counts = Object.entries(portCounts(range, allocations)).filter(
-      ([state, count]) => count > 0 || state === "free",
-    );
+    const { free, ...taken } = portCounts(range, allocations);
+    const counts = [
+      /** @type {const} */ ([worker.phase === "READY" ? "free" : "unavailable", free]),
+      ...Object.entries(taken).filter(([, count]) => count > 0),
+    ];
     const summary = counts.map(([state, count]) => `${number(count)} ${state}`).join(" · ");
     const caption = h("div.caption", h("span", `${range.name} ${range.first}–${range.last}`), h("span", summary));
     return h("div.range", { key: range.name }, caption, strip(range, worker, allocations));

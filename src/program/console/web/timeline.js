@@ -42,7 +42,7 @@ export function timeline(workers, period) {
         href: recordHref(record),
         tabindex: -1,
         title: `${record.name} of ${ownerName(record.owner)}, from ${time(fromMs)} ${end}`,
-        style: { ...ownerStyle(record.owner), left: width(from - sinceMs), width: width(until - from) },
+        style: { ...ownerStyle(record.owner), "--from": width(from - sinceMs), width: width(until - from) },
       },
       until - from > NAMED_FRACTION * (untilMs - sinceMs) && record.name,
     );

@@ -55,6 +55,14 @@ export const recordHref = ({ name, uid, grantedAtMs }) => href("allocation", { n
 export const labelLinks = (labels) => labels.map((q) => h("a.label", { href: href("search", { q }) }, q));
 
 /**
+ * Shows a name in one line. If the line is too short, the start of the name shrinks first.
+ * @param {string} name
+ * @param {string} end The part that tells the name from its neighbours.
+ */
+export const shortened = (name, end = name) =>
+  h("span.shortened", h("span", name.slice(0, -end.length)), h("span", end));
+
+/**
  * Shows a message of the cluster. Its parts in backticks are commands.
  * @param {string} text
  */
@@ -159,7 +167,9 @@ export function table(items, keyOf, columns) {
       shown.map(({ title }) => h("th", { scope: "col" }, title)),
     ),
   );
-  return limited(items, (first) => h("table", head, h("tbody", first.map(row))));
+  return limited(items, (first) =>
+    h("table", { style: { "--columns": shown.length } }, head, h("tbody", first.map(row))),
+  );
 }
 
 /**

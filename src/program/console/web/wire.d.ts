@@ -87,6 +87,6 @@ export interface Methods extends Listings {
   "Cluster/Status": Method<cluster.StatusRequestJson, Status>;
   "Allocator/Stop": Method<allocator.StopRequestJson, allocator.StopResponseJson>;
   "Workers/Get": Method<workers.GetWorkerRequestJson, workers.WorkerResponseJson, { worker: Worker }>;
-  "Workers/SetPhase": Method<workers.SetPhaseRequestJson, workers.WorkerResponseJson>;
+  "Workers/SetPhase": Method<workers.SetPhaseRequestJson, workers.WorkerResponseJson, { worker: Worker }>;
   "Workers/LiftQuarantine": Method<workers.LiftQuarantineRequestJson, workers.WorkerResponseJson>;
 }

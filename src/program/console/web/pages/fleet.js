@@ -1,11 +1,11 @@
 // The whole cluster on one page: totals, the share of each owner, and every worker as a card or on a map.
 
 import { h } from "../dom.js";
-import { byName, compare, count, gib, hasWords, number, percent, sum } from "../format.js";
+import { byName, compare, count, distinctEnds, gib, hasWords, number, percent, sum } from "../format.js";
 import { gpuRows, gpuSquare, gpusOf, models } from "../gpus.js";
 import { allocationsByWorker, live } from "../live.js";
 import { ownerLabel, ownerName, ownerStyle } from "../owners.js";
-import { quotas, usage } from "../poll.js";
+import { quotas, services, usage } from "../poll.js";
 import { portCounts, portStrips } from "../ports.js";
 import { href, hrefWith } from "../route.js";
 import {
@@ -16,6 +16,7 @@ import {
   heading,
   limited,
   meter,
+  shortened,
   textFilter,
   tile,
   workerLink,
@@ -74,15 +75,7 @@ export function fleetPage({ q = "", owner = "", model = "", show = "", view = ""
     );
   const isMap = view ? view === "map" : shown.length > CARDS_MAX;
   const draw = isMap
-    ? limited(
-        shown,
-        (first) =>
-          h(
-            "div.map",
-            first.map((of) => mapTile(of, owner)),
-          ),
-        TILES_MAX,
-      )
+    ? limited(shown, (first) => map(first, owner), TILES_MAX)
     : limited(
         shown,
         (first) =>
@@ -115,7 +108,7 @@ export function fleetPage({ q = "", owner = "", model = "", show = "", view = ""
     ),
     shown.length > 0
       ? [draw, legend(isMap)]
-      : show === "idle" && used.size === 0
+      : ["free", "idle"].includes(show) && used.size === 0
         ? empty("The usage of the GPUs is unknown")
         : empty("No worker matches the filters", "Change one of them, or reset them."),
   ];
@@ -156,12 +149,6 @@ function controls(all) {
 function totals(shown, owner) {
   const gpus = shown.flatMap(({ gpus }) => gpus);
   const held = gpus.filter(({ holders }) => holders.length > 0);
-  const free = gpus.filter(({ state }) => state === "free");
-  const reserved = gpus.filter(({ state }) => state === "reserved").length;
-  const unavailable = gpus.length - free.length - held.length - reserved;
-  const others = Object.entries({ held: held.length, reserved, unavailable })
-    .filter(([, amount]) => amount > 0)
-    .map(([state, amount]) => `${number(amount)} ${state}`);
   // Granted and used memory are comparable only for the same GPUs.
   const measured = held.filter(({ usage }) => usage);
   const [used, granted] = [
@@ -178,16 +165,11 @@ function totals(shown, owner) {
   return h(
     "div.tiles",
     gpus.length > 0 && [
-      tile(
-        "Free GPUs",
-        number(free.length),
-        [`of ${number(gpus.length)}`, ...others].join(" · "),
-        hrefWith({ show: "free" }),
-      ),
+      freeGpusTile(gpus),
       tile(
         "GPU memory in use",
         isUnknown ? "?" : `${gib(used)} GiB`,
-        isUnknown ? "no agent reports it" : `of ${gib(granted)} granted on ${count(measured.length, "GPU")}`,
+        isUnknown ? "the usage is unknown" : `of ${gib(granted)} granted on ${count(measured.length, "GPU")}`,
       ),
       tile("Idle GPUs", isUnknown ? "?" : number(idle.length), `held but unused${unknown}`, hrefWith({ show: "idle" })),
     ],
@@ -209,6 +191,31 @@ function totals(shown, owner) {
       "lost, quarantines or overuse",
       hrefWith({ show: "problems" }),
     ),
+    servicesTile(owner),
+  );
+}
+
+/** @param {Gpu[]} gpus */
+function freeGpusTile(gpus) {
+  const { free, held, reserved, unavailable, unknown } = Object.groupBy(gpus, ({ holders, state }) =>
+    holders.length > 0 ? "held" : state === "quarantined" ? "unavailable" : state,
+  );
+  const others = Object.entries({ held, reserved, unavailable, unknown }).flatMap(([state, all]) =>
+    all ? [" · ", h("span", `${number(all.length)} ${state}`)] : [],
+  );
+  const value = unknown && !free ? "?" : number(free?.length ?? 0);
+  return tile("Free GPUs", value, [`of ${number(gpus.length)}`, others], hrefWith({ show: "free" }));
+}
+
+/** @param {string} owner */
+function servicesTile(owner) {
+  const all = services().value?.filter((service) => !owner || service.owner === owner);
+  const troubled = all ? number(all.filter(({ isInTrouble }) => isInTrouble).length) : "?";
+  return tile(
+    "Services in trouble",
+    troubled,
+    all ? `of ${count(all.length, "service")}` : "unknown",
+    href("services"),
   );
 }
 
@@ -302,7 +309,8 @@ function portHolders(worker, allocations, selected) {
         style: ownerStyle(owner),
       },
       h("b", name),
-      ` ${ownerName(owner)} :${ports[0]?.number}`,
+      ` ${ownerName(owner)}`,
+      ports.length > 0 && ` :${ports[0].number}`,
     );
   const rest = allocations.length - PORT_HOLDERS_MAX;
   return (
@@ -316,22 +324,36 @@ function portHolders(worker, allocations, selected) {
 }
 
 /**
- * @param {Machine} machine
+ * @param {Machine[]} machines
  * @param {string} owner
  */
-function mapTile({ worker, allocations, gpus }, owner) {
+function map(machines, owner) {
+  const ends = distinctEnds(machines.map(({ worker }) => worker.name));
+  return h(
+    "div.map",
+    machines.map((of) => mapTile(of, owner, ends)),
+  );
+}
+
+/**
+ * @param {Machine} machine
+ * @param {string} owner
+ * @param {Map<string, string>} ends
+ */
+function mapTile({ worker, allocations, gpus }, owner, ends) {
   const { name, phase, ranges } = worker;
   const ports = () =>
     meter(
       sum(allocations, ({ ports }) => ports.length),
       sum(ranges, ({ managed }) => managed),
     );
-  const free = gpus.filter(({ state }) => state === "free").length;
+  const isKnown = gpus.every(({ state }) => state !== "unknown");
+  const free = isKnown ? gpus.filter(({ state }) => state === "free").length : "?";
   const title = `${name}: ${phase.toLowerCase()}, ${models(worker) || "no GPUs"}, ${free} free, ${count(allocations.length, "allocation")}`;
   return h(
     "a",
     { key: name, class: phase.toLowerCase(), href: href("worker", { name }), title },
-    h("span.name", h("span", name), phase !== "READY" && h("small", phase.toLowerCase())),
+    h("span.name", shortened(name, ends.get(name)), phase !== "READY" && h("small", phase.toLowerCase())),
     gpus.length > 0
       ? h(
           "span.squares",
@@ -348,7 +370,7 @@ function legend(isMap) {
         owned: "held GPU, by owner",
         "owned idle": "held and idle",
         free: "free",
-        unavailable: "reserved or unavailable",
+        unavailable: "reserved, unavailable or unknown",
         quarantined: "quarantined",
       }
     : {

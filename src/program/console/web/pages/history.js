@@ -57,7 +57,10 @@ export function historyPage({ span = "", until = "", worker, gpu, port, owner, n
           gapNotice(answer),
           h(
             "div.panel",
-            empty("The history has no record for this period", "Choose a longer period, or fewer filters."),
+            empty(
+              "The history has no record for this period",
+              "Choose a longer period, or fewer filters. A name must be complete, such as `alice/train`.",
+            ),
           ),
         ]
       : [
