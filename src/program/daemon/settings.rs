@@ -19,7 +19,7 @@ use crate::parse::{HostPort, duration, long_duration, origin, replace_after, siz
 /// The host on which a node listens by default.
 pub const LOOPBACK: &str = "127.0.0.1";
 /// The default ports of a node: for clients, for other nodes, and for HTTP.
-pub const PORTS: [u16; 3] = [7601, 7701, 7801];
+pub const PORTS: [u16; 3] = portwarden_probes::NODE_PORTS;
 pub const SNAPSHOT_EVERY: u64 = 20_000;
 /// The minimums of `--snapshot-every` and `--snapshot-every-bytes`. With less, a node would write
 /// snapshots all the time.

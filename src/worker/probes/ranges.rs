@@ -45,8 +45,11 @@ impl LocalPorts {
     /// another process may run one.
     pub fn warning(&self, ranges: &[v1::PortRange], node: &[u16]) -> Option<String> {
         let mut exposed = ranges.iter().filter_map(|range| self.exposed(range)).collect_vec();
-        let of_node = node.iter().filter(|port| self.may_assign(**port));
-        exposed.extend(of_node.map(|port| format!("port {port} of the node lies")));
+        let of_node = node.iter().filter(|port| self.may_assign(**port)).collect_vec();
+        if !of_node.is_empty() {
+            let ports = of_node.iter().join(", ");
+            exposed.push(format!("{} of the node ({ports}) lie", of_node.len()));
+        }
         if exposed.is_empty() {
             return None;
         }
@@ -137,7 +140,7 @@ mod tests {
         let kernel = LocalPorts { first: 1024, ..kernel("22000-23999") };
         let ranges = [range("service", 22000, 23999)];
         let warning = kernel.warning(&ranges, &[8601, 8701, 0]).unwrap();
-        assert!(warning.contains("port 8601 of the node"), "{warning}");
+        assert!(warning.contains("2 of the node (8601, 8701)"), "{warning}");
         assert!(warning.contains("ip_local_reserved_ports=8601,8701,22000-23999\n"), "{warning}");
 
         assert!(!kernel.overlaps(&ranges));
