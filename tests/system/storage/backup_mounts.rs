@@ -39,8 +39,7 @@ fn backups_wait_for_a_mount_that_is_missing_after_a_restart() {
 #[test]
 fn first_start_expects_the_mounts_of_fstab() {
     let machine = machine_with_file_server();
-    machine.write("root", "/run/fstab", "nas:/backups /var/nfs nfs nofail 0 0");
-    machine.output("root", "mount --bind /run/fstab /etc/fstab");
+    machine.write("root", "/etc/fstab", "nas:/backups /var/nfs nfs nofail 0 0");
 
     let _up = machine.up("root", "--backup-dir /var/nfs");
     machine.wait_for_status("root", "/var/nfs is not mounted");
