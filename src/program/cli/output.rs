@@ -9,7 +9,6 @@ use std::io::{self, Write};
 use std::num::NonZero;
 use std::sync::LazyLock;
 
-use bytesize::ByteSize;
 use indicatif::{ProgressBar, ProgressStyle};
 use itertools::Itertools as _;
 use jiff::Timestamp;
@@ -443,9 +442,27 @@ pub fn amounts(gpus: u64, ports: u64, cpus: u64, memory_bytes: u64) -> String {
     counts.chain((memory_bytes > 0).then(|| bytes(memory_bytes))).join(", ")
 }
 
-/// Formats a size as `8 GiB` or `1.5 GiB`.
+/// Formats a size so that a flag reads it back: `8 GiB`, `1.5 GiB`, `40 GB` or `24564 MiB`.
+///
+/// A measured size has no such short form. It is rounded down, so a request for it still fits.
 pub fn bytes(n: u64) -> String {
-    ByteSize(n).display().iec().to_string().replace(".0 ", " ")
+    const BINARY: [(u64, &str); 5] =
+        [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B")];
+    const OTHERS: [(u64, &str); 3] = [(1_000_000_000, "GB"), (1_000_000, "MB"), (1 << 20, "MiB")];
+
+    let (size, unit) = BINARY.into_iter().find(|(size, _)| n >= *size).unwrap_or((1, "B"));
+    // A flag drops the fraction of a byte, so `1.1GiB` is slightly less than 1.1 GiB.
+    let tenths = ((n % size + 1) * 10 - 1) / size;
+    let rounded = match tenths {
+        1.. if size > 1 => format!("{}.{tenths} {unit}", n / size),
+        _ => format!("{} {unit}", n / size),
+    };
+    if crate::parse::size(&rounded) == Ok(n) {
+        return rounded;
+    }
+
+    let exact = OTHERS.into_iter().find(|(size, _)| n.is_multiple_of(*size));
+    exact.map_or(rounded, |(size, unit)| format!("{} {unit}", n / size))
 }
 
 /// Formats the phase of a worker. `LOST,CORDONED` is a lost worker that will be `CORDONED` again,

@@ -100,7 +100,7 @@ pub fn priority(text: &str) -> Result<i32, String> {
 }
 
 /// A number without a unit means bytes, but is only accepted from this size on: see [`memory`].
-const BARE_MIN: bytesize::ByteSize = bytesize::ByteSize::mib(1);
+const BARE_MIN: u64 = 1 << 20;
 
 /// Parses an amount of GPU memory in bytes.
 ///
@@ -116,12 +116,13 @@ pub fn host_memory(text: &str) -> Result<u64, String> {
 }
 
 fn memory_up_to(max: u64, shown: &str, text: &str) -> Result<u64, String> {
-    match text.parse::<bytesize::ByteSize>() {
-        Ok(size) if size < BARE_MIN && text.trim().parse::<u64>().is_ok_and(|bare| bare > 0) => {
+    let form = format!("must be 1 to {max} bytes ({shown}), such as 8GiB or 24000MB");
+    match size_or(&form, text)? {
+        1..BARE_MIN if text.trim().parse::<f64>().is_ok() => {
             Err(format!("would be {text} bytes: add a unit, such as {text}GiB or {text}B"))
         }
-        Ok(size) if (1..=max).contains(&size.as_u64()) => Ok(size.as_u64()),
-        _ => Err(format!("must be 1 to {max} bytes ({shown}), such as 8GiB or 24000MB")),
+        bytes if (1..=max).contains(&bytes) => Ok(bytes),
+        _ => Err(form),
     }
 }
 
@@ -161,9 +162,22 @@ pub fn named_count(text: &str) -> Result<v1::PortRequest, String> {
 /// Contiguous ports, or a single one.
 pub type PortSpan = RangeInclusive<u32>;
 
+/// Splits `FIRST-LAST`. A single value is both. Word processors and chat programs replace the
+/// hyphen with a dash that looks the same in a terminal.
+fn split_span(text: &str) -> Result<(&str, &str), String> {
+    match text.chars().find(|c| matches!(c, '\u{2010}'..='\u{2015}' | '\u{2212}')) {
+        Some(dash) => Err(format!(
+            "has the typographic dash U+{:04X}: type a hyphen, as in {}",
+            u32::from(dash),
+            text.replace(dash, "-")
+        )),
+        None => Ok(text.split_once('-').unwrap_or((text, text))),
+    }
+}
+
 /// Parses `40001-40009` or `40001`.
 pub fn port_span(text: &str) -> Result<PortSpan, String> {
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let (first, last) = split_span(text)?;
     let (first, last) = (port(first)?, port(last)?);
     if first > last {
         return Err(format!("must be ascending: {first} is greater than {last}"));
@@ -336,7 +350,7 @@ pub fn linked_gpus(text: &str) -> Result<LinkedGpus, String> {
     let index = |text| gpu_index(text).map_err(|_| form());
     let mut gpus = BTreeSet::new();
     for span in spans.split(',') {
-        let (first, last) = span.split_once('-').unwrap_or((span, span));
+        let (first, last) = split_span(span)?;
         let (first, last) = (index(first)?, index(last)?);
         if first > last {
             return Err(form());
@@ -364,6 +378,42 @@ mod tests {
         for invalid in ["4:30", "30", "0:00:00", "1:60:00", "1:0:0:0", "-1:00:00", "3651-0:00:00"] {
             assert!(time(invalid).unwrap_err().contains("H:MM:SS"), "{invalid}");
         }
+    }
+
+    #[test]
+    fn size_with_an_ambiguous_unit_is_refused() {
+        for parse in [memory, host_memory, size] {
+            assert_eq!([parse("8Gi"), parse("8 GiB")], [Ok(8 << 30), Ok(8 << 30)]);
+            assert_eq!(parse("8GB"), Ok(8_000_000_000));
+            assert!(parse("8g").unwrap_err().contains("write 8GiB for powers of 1024, or 8GB"));
+            assert!(parse("512M").unwrap_err().contains("ambiguous"));
+        }
+        assert!(memory("7.5").unwrap_err().contains("add a unit, such as 7.5GiB"));
+    }
+
+    #[test]
+    fn printed_size_is_read_back() {
+        for (given, printed) in [
+            ("8GiB", "8 GiB"),
+            ("1536MiB", "1.5 GiB"),
+            ("1.1GiB", "1.1 GiB"),
+            ("8GB", "8 GB"),
+            ("24564MiB", "24564 MiB"),
+            ("7.25GiB", "7424 MiB"),
+            ("1234MB", "1234 MB"),
+            ("9B", "9 B"),
+        ] {
+            assert_eq!(crate::output::bytes(memory(given).unwrap()), printed);
+            assert_eq!(memory(printed), memory(given));
+        }
+        assert_eq!(crate::output::bytes((24 << 30) - 1), "23.9 GiB", "a request for it fits");
+    }
+
+    #[test]
+    fn typographic_dash_is_named() {
+        let error = range("service=40000\u{2013}40063").unwrap_err();
+        assert_eq!(error, "has the typographic dash U+2013: type a hyphen, as in 40000-40063");
+        assert!(linked_gpus("PHB=0\u{2014}3").unwrap_err().contains("U+2014"));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
+use bytesize::{ByteSize, ParseOptions};
 use derive_more::Display;
 use itertools::Itertools as _;
 use jiff::SpanRelativeTo;
@@ -88,10 +89,27 @@ pub fn replace_after(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a size in bytes, such as `256MiB`. 0 is allowed.
+/// Parses a size such as `256MiB`, `256Mi` or `1GB`. A number without a unit counts bytes. `form`
+/// is the error for a text that is no size.
+///
+/// `8G` is refused: it means 8 GiB to Slurm and Docker, and 8 GB to Kubernetes.
+pub fn size_or(form: &str, text: &str) -> Result<u64, String> {
+    match ParseOptions::default().reject_short_units().parse(text) {
+        Ok(size) => Ok(size.as_u64()),
+        Err(_) if text.parse::<ByteSize>().is_ok() => {
+            let size = text.trim().to_ascii_uppercase();
+            Err(format!(
+                "has an ambiguous unit: write {size}iB for powers of 1024, or {size}B for powers \
+                 of 1000"
+            ))
+        }
+        Err(_) => Err(form.into()),
+    }
+}
+
+/// Parses a size in bytes. 0 is allowed.
 pub fn size(text: &str) -> Result<u64, String> {
-    let size = text.parse::<bytesize::ByteSize>();
-    size.map(|size| size.as_u64()).map_err(|_| "must be bytes, such as 256MiB or 1GB".into())
+    size_or("must be bytes, such as 256MiB or 1GB", text)
 }
 
 pub fn host_port(text: &str) -> Result<String, String> {

@@ -135,7 +135,7 @@ fn cells(gpu: &Gpu, model_columns: usize) -> [String; 6] {
     let model = gpu.model.split(' ').skip_while(|word| BRANDS.contains(word)).join(" ");
     let granted = match gpu.memory_bytes {
         0 => "-".into(),
-        total => format!("{}/{}", gib(gpu.granted_bytes).trim_end_matches('G'), gib(total)),
+        total => format!("{}/{}", gib(gpu.granted_bytes).trim_end_matches("Gi"), gib(total)),
     };
     [
         gpu.index.to_string(),
@@ -255,10 +255,11 @@ fn utilization(gpu: &Gpu) -> String {
     gpu.utilization_percent.map_or(UNKNOWN.into(), |percent| format!("{percent}%"))
 }
 
-/// Formats bytes as GiB with at least two digits, such as `0.5G`, `8G` or `61G`.
+/// Formats bytes as GiB with at least two digits, such as `0.5Gi`, `8Gi` or `61Gi`. It rounds down,
+/// so a request for the printed size fits.
 fn gib(bytes: u64) -> String {
     let gib = bytes as f64 / f64::from(1 << 30);
-    format!("{}G", if gib < 10.0 { (gib * 10.0).round() / 10.0 } else { gib.round() })
+    format!("{}Gi", if gib < 10.0 { (gib * 10.0).floor() / 10.0 } else { gib.floor() })
 }
 
 #[cfg(test)]
@@ -314,14 +315,14 @@ mod tests {
         let expected = "\
 GPU  MODEL  MEMORY      USED  GRANTED  UTIL  HOLDERS
 gpu1  measured 2s ago
-  0  A100   ████████▒▒   61G   80/80G    0%  alice vllm 3h (a); idle for 2h
-  1  A100   ███▒▒·····   24G   40/80G   97%  alice vllm 3h (b)
+  0  A100   ████████▒▒  61Gi  80/80Gi    0%  alice vllm 3h (a); idle for 2h
+  1  A100   ███▒▒·····  24Gi  40/80Gi   97%  alice vllm 3h (b)
                                              alice vllm 3h (c)
-                                             bob vllm 2G (pid 77, foreign)
-                                             overused: b uses 12G of 8G
-  2  A100   ??????????     ?    0/80G     ?  reserved for e
+                                             bob vllm 2Gi (pid 77, foreign)
+                                             overused: b uses 12Gi of 8Gi
+  2  A100   ??????????     ?   0/80Gi     ?  reserved for e
 gpu2  LOST, usage unknown: the agent has stopped reporting
-  0  A100   ??????????     ?   80/80G     ?  alice vllm 3h (d)";
+  0  A100   ??????????     ?  80/80Gi     ?  alice vllm 3h (d)";
         assert_eq!(strip_ansi_codes(&compact(&overview("vllm"), NOW_MS, 80)), expected);
     }
 
