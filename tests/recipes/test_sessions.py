@@ -113,8 +113,11 @@ def test_two_users_paste_the_recipe_for_vs_code(machine: Machine) -> None:
     )
     machine.up(gpus=2)
     for user in ["alice", "bob"]:
+        machine.run("printf HF_TOKEN=mine >.env", user)
         machine.run(recipe, user)
-        assert f"PORTWARDEN_NAME='{user}/code'" in (HOMES / user / ".env").read_text()
+        lines = (HOMES / user / ".env").read_text().splitlines()
+        assert "HF_TOKEN=mine" in lines
+        assert f"PORTWARDEN_NAME='{user}/code'" in lines
 
 
 def test_jupyter_kernel_keeps_its_gpu_through_a_restart(machine: Machine) -> None:
