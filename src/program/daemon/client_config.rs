@@ -3,13 +3,19 @@
 //!
 //! `portwarden up` writes the file, and every command that calls the cluster reads it. Commands
 //! that need no cluster, and `--help`, ignore it, so a broken file does not stop them.
+//!
+//! The Python client must accept and refuse the same files: see
+//! `tests/clients/client_toml_cases.json`.
 
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use portwarden_client::Client;
 use portwarden_table::WorkerName;
-use serde::{Deserialize, Serialize};
+use portwarden_util::secret::redact;
+use portwarden_util::text::{FILE_MAX_BYTES, read_file};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::error::usage;
 use crate::{parse, paths};
@@ -20,7 +26,7 @@ use crate::{parse, paths};
 pub struct ClientConfig {
     /// The Unix socket of `portwarden up`. Commands prefer it to the endpoints and the credentials.
     pub socket: Option<PathBuf>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "some_endpoints")]
     pub endpoints: Vec<String>,
     pub ca: Option<PathBuf>,
     pub cert: Option<PathBuf>,
@@ -30,22 +36,30 @@ pub struct ClientConfig {
     pub worker: Option<String>,
 }
 
+/// An empty list would silently mean the default endpoint.
+fn some_endpoints<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<String>, D::Error> {
+    let endpoints = Vec::deserialize(list)?;
+    if endpoints.is_empty() { Err(D::Error::custom("the list is empty")) } else { Ok(endpoints) }
+}
+
 impl ClientConfig {
     /// Reads the file that `--client-config` names, or else the first default file that exists.
     /// Without any file, the result is empty.
     pub fn load(given: Option<&Path>) -> anyhow::Result<ClientConfig> {
         let paths = given.map_or_else(paths::client_configs, |path| vec![path.into()]);
         for path in paths {
-            let text = match fs::read_to_string(&path) {
+            let text = match read_file(&path, FILE_MAX_BYTES) {
                 // This includes the home directory of another user, which `su` can leave in `HOME`.
                 Err(_) if given.is_none() && !path.exists() => continue,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Err(error) if error.is_not_found() => {
                     Err("it does not exist; `portwarden up` writes this file".into())
                 }
-                text => text.map_err(|error| error.to_string()),
+                text => text.map_err(|error| format!("it {error}")),
             };
             let config = text.and_then(|text| ClientConfig::parse(&text, paths::parent(&path)));
-            return config.map_err(|why| usage(format!("cannot use {}: {why}", path.display())));
+            // The parser quotes the line of an error.
+            let refusal = |why| usage(redact(&format!("cannot use {}: {why}", path.display())));
+            return config.map_err(refusal);
         }
         Ok(ClientConfig::default())
     }
@@ -81,7 +95,12 @@ impl ClientConfig {
 
         // Relative paths start at the directory of the file.
         let ClientConfig { socket, ca, cert, key, token_file, .. } = &mut config;
-        for file in [socket, ca, cert, key, token_file].into_iter().flatten() {
+        let names = ["socket", "ca", "cert", "key", "token_file"];
+        for (name, file) in names.into_iter().zip([socket, ca, cert, key, token_file]) {
+            let Some(file) = file else { continue };
+            if file.as_os_str().is_empty() {
+                return Err(format!("{name}: the path is empty"));
+            }
             *file = std::path::absolute(dir.join(&*file)).map_err(|error| error.to_string())?;
         }
         if let Some(socket) = config.socket.as_deref().filter(|socket| paths::is_forged(socket)) {
