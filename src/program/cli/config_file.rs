@@ -9,12 +9,12 @@
 use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::error::Error as _;
-use std::fs;
 use std::path::PathBuf;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use itertools::Itertools as _;
+use portwarden_util::text::{self, FILE_MAX_BYTES};
 use toml::{Spanned, Value};
 
 use crate::error::usage;
@@ -24,13 +24,13 @@ const NOT_KEYS: [&str; 6] = ["config", "help", "install", "restore", "replace", 
 
 /// Returns the arguments that the file adds to a parsed command line. Without `--config`, there are
 /// none.
-pub fn arguments(mut program: Command, given: &ArgMatches) -> anyhow::Result<Vec<String>> {
+pub fn arguments(program: &mut Command, given: &ArgMatches) -> anyhow::Result<Vec<String>> {
     let Some((name, given)) = given.subcommand() else { return Ok(Vec::new()) };
     let Ok(Some(path)) = given.try_get_one::<PathBuf>("config") else { return Ok(Vec::new()) };
 
     let shown = path.display();
-    let text = fs::read_to_string(path)
-        .map_err(|error| usage(format!("--config: {shown} cannot be read: {error}")))?;
+    let text = text::read_file(path, FILE_MAX_BYTES)
+        .map_err(|error| usage(format!("--config: {shown} {error}")))?;
 
     // This adds the global options to the subcommands.
     program.build();

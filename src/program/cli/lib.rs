@@ -8,7 +8,7 @@
 //! - Results go to stdout, as a table (`layout.rs`) or as JSON (`output.rs`). Logs, notes and
 //!   errors go to stderr.
 //! - Flag values are parsed and checked in `parse.rs`, so that an error names the flag and its
-//!   limit.
+//!   limit. `values.rs` has the rules for all values.
 //! - The file of `--config` is translated into flags in `config_file.rs`.
 //! - Subcommands that start nodes or touch their data leave this to the crate `daemon`.
 //! - Errors become an exit code and a text with a hint in `error.rs`.
@@ -33,6 +33,7 @@
 
 mod account;
 mod config_file;
+mod document;
 mod error;
 #[doc(hidden)]
 pub mod fuzz;
@@ -51,13 +52,17 @@ mod targets;
 mod tests;
 mod trial;
 mod user;
+mod values;
 
 use std::ffi::OsString;
+use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use portwarden_util::secret::has_token;
+use portwarden_util::stderr::Stderr;
 
 use self::error::{report, usage};
 use self::globals::Globals;
@@ -299,12 +304,6 @@ fn execute(words: Vec<OsString>) -> u8 {
 /// Parses the arguments of the program, and the file of `--config`. On failure, it has printed the
 /// help or an error, and returns the exit code.
 fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, u8> {
-    let print = |error: clap::Error| {
-        // If the output is closed, the exit code still reports the result.
-        let _ = error.print();
-        error.exit_code() as u8
-    };
-
     let mut program = Cli::command();
     let given = program.try_get_matches_from_mut(&words);
     let mut given = given
@@ -313,13 +312,14 @@ fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, u8> {
     let format = cli.globals.output;
 
     // The settings of the file become further arguments, and all are parsed again.
-    let from_file =
-        config_file::arguments(program, &given).map_err(|error| report(&error, format, false))?;
+    let from_file = config_file::arguments(&mut program, &given)
+        .map_err(|error| report(&error, format, false))?;
     if !from_file.is_empty() {
         words.extend(from_file.iter().map(OsString::from));
-        given = Cli::command().try_get_matches_from(words).map_err(print)?;
+        given = program.try_get_matches_from_mut(words).map_err(print)?;
         cli = Cli::from_arg_matches(&given).map_err(print)?;
     }
+    values::check(&program, &given).map_err(|error| report(&error, format, false))?;
     settings::check_refused(&given).map_err(|error| report(&error, format, false))?;
 
     if let (Command::Operator(Operator::Up(up)), Some((_, given))) =
@@ -329,6 +329,15 @@ fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, u8> {
         up.options.file_flags = from_file;
     }
     Ok(cli)
+}
+
+/// Prints the help or an error of clap, and returns the exit code. An error quotes the invalid
+/// argument, so one with a token goes through the writer that redacts it.
+fn print(error: clap::Error) -> u8 {
+    let text = error.to_string();
+    // If the output is closed, the exit code still reports the result.
+    let _ = if has_token(&text) { Stderr.write_all(text.as_bytes()) } else { error.print() };
+    error.exit_code() as u8
 }
 
 /// Replaces clap's default help page, if that is what `error` holds, with the page of `help.rs`.

@@ -6,6 +6,7 @@ use portwarden_jobs::{Submitter, Targets};
 use portwarden_proto::v1;
 use portwarden_table::InstanceName;
 
+use crate::error::not_found;
 use crate::output::Format;
 use crate::user::list::{SELECTION, SelectionFlags};
 use crate::user::queue;
@@ -33,7 +34,8 @@ pub(crate) struct TargetFlags {
 }
 
 impl TargetFlags {
-    /// Returns the targets. For a selection, the user must first agree to `question`.
+    /// Returns the targets. For a selection, the user must first agree to `question`. It is an
+    /// error if a filter selects nothing, because the filter may be misspelled.
     pub async fn find(
         &self,
         client: &Client,
@@ -42,16 +44,36 @@ impl TargetFlags {
         format: Format,
     ) -> anyhow::Result<Targets> {
         if !self.names.is_empty() {
-            return Ok(Targets::named(client, submitter, &self.names).await?);
+            return unless_ended(Targets::named(client, submitter, &self.names).await?);
         }
 
         let targets =
             Targets::selected(client, submitter, &self.selection.to_selection(self.mine)).await?;
+        if is_empty(&targets) && self.selection != SelectionFlags::default() {
+            return Err(nothing_selected());
+        }
         if !self.yes {
             ask(&targets, question, format)?;
         }
         Ok(targets)
     }
+}
+
+fn is_empty(targets: &Targets) -> bool {
+    let Targets { waiting, held, elsewhere, .. } = targets;
+    waiting.is_empty() && held.is_empty() && elsewhere.is_empty() && targets.unqueued().is_empty()
+}
+
+/// Fails if all named targets are jobs that have ended. If only some are, a note has named them.
+pub fn unless_ended(named: Targets) -> anyhow::Result<Targets> {
+    if is_empty(&named) {
+        return Err(not_found("nothing of that name waits or runs; see `portwarden jobs`"));
+    }
+    Ok(named)
+}
+
+pub fn nothing_selected() -> anyhow::Error {
+    not_found("nothing that you can change matches the selection; see `portwarden list`")
 }
 
 /// Like [`ask`], for a command that changes only allocations.

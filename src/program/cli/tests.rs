@@ -240,6 +240,45 @@ fn options_come_from_flags_then_client_toml_then_defaults() {
     assert_eq!(of("--cert a.crt --key a.key", &config).endpoints, ["f:1"]);
 }
 
+/// The tests of the Python client read the same cases.
+#[test]
+fn client_toml_is_accepted_or_refused_as_by_the_libraries() {
+    let path =
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/clients/client_toml_cases.json");
+    let shared: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+    let secret = shared["secret"].as_str().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("client.toml");
+
+    for case in shared["cases"].as_array().unwrap() {
+        std::fs::write(&file, case["text"].as_str().unwrap()).unwrap();
+        let loaded = ClientConfig::load(Some(&file)).map_err(|error| error.to_string());
+        if let Some(refusal) = case["refusal"].as_str() {
+            let error = loaded.expect_err(&case.to_string());
+            assert!(error.contains(refusal) && !error.contains(secret), "{case}: {error}");
+            continue;
+        }
+
+        let mut expected: ClientConfig = serde_json::from_value(case["settings"].clone()).unwrap();
+        let ClientConfig { socket, ca, cert, key, token_file, .. } = &mut expected;
+        for path in [socket, ca, cert, key, token_file].into_iter().flatten() {
+            *path = dir.path().join(&*path);
+        }
+        assert_eq!(loaded, Ok(expected), "{case}");
+    }
+}
+
+#[test]
+fn endless_file_of_settings_is_refused_at_its_limit() {
+    let given = Cli::command().get_matches_from(["portwarden", "serve", "--config", "/dev/zero"]);
+    for error in [
+        config_file::arguments(&mut Cli::command(), &given).unwrap_err(),
+        ClientConfig::load(Some("/dev/zero".as_ref())).unwrap_err(),
+    ] {
+        assert!(error.to_string().ends_with("larger than the limit of 1048576 bytes"), "{error}");
+    }
+}
+
 /// Returns the arguments that a `--config` file with this text adds to a command line, or the
 /// error.
 fn from_config_file(line: &str, text: &str) -> Result<String, String> {
@@ -248,7 +287,7 @@ fn from_config_file(line: &str, text: &str) -> Result<String, String> {
     std::fs::write(&file, text).unwrap();
     let line = format!("portwarden {line} --config {}", file.display());
     let given = Cli::command().try_get_matches_from(line.split_whitespace()).unwrap();
-    let added = config_file::arguments(Cli::command(), &given).map_err(|e| e.to_string())?;
+    let added = config_file::arguments(&mut Cli::command(), &given).map_err(|e| e.to_string())?;
     crate::parse_command_line(line.split_whitespace().map(Into::into).collect()).unwrap();
     Ok(added.join(" "))
 }
@@ -260,6 +299,7 @@ fn flags_override_the_config_file() {
         ("serve", "id = 7\ninsecure = false\nca = \"f\"", "--ca=f --id=7"),
         ("serve", "join = \"a:1,b:1\"\nexpect = 2", "--expect=2 --join=a:1,b:1"),
         ("up --join a", "address = \"b\"\nquarantine = \"1m\"", "--address=b --quarantine=1m"),
+        ("dev", "\u{feff}\r\n\r\nnodes = 1\r\n", "--nodes=1"),
         ("dev", "nodes = 1\nquarantine = \"1m\"", "--nodes=1 --quarantine=1m"),
         ("--ca g serve --id 1", "id = 7\nca = \"f\"\nlow-space = \"8MiB\"", "--low-space=8MiB"),
         ("agent", ranges, "--range=a=1-9 --range=b=10-19 --worker=w"),
@@ -333,7 +373,7 @@ async fn broken_client_toml_stops_only_commands_that_need_the_cluster() {
     assert_eq!(run("list").await, 2);
     assert_eq!(run("run a --ports 1 -- true").await, 2);
     assert_eq!(run(&format!("certs init --dir {}", dir.path().display())).await, 0);
-    assert_eq!(run(&format!("down --data-dir {}", dir.path().display())).await, 0);
+    assert_eq!(run(&format!("down --data-dir {}", dir.path().display())).await, 3);
 }
 
 /// Without `--timeout`, a command does not wait for a node that nobody has started.
@@ -616,7 +656,6 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ("worker quarantine w --gpu 256", "255"),
         ("agent --worker w --no-gpus --gpu memory=8GiB", "--no-gpus"),
         ("worker apply -f workers.yaml --label k=v", "--label"),
-        ("worker apply w --label k=v --no-labels", "--no-labels"),
         ("worker apply -f workers.yaml --no-labels", "--no-labels"),
         ("--timeout 0s status", "1ms to 365d"),
         ("--timeout 366d status", "1ms to 365d"),
@@ -1107,6 +1146,11 @@ async fn each_subcommand_returns_its_exit_code() {
         ("worker apply v --label zone=a", 0),
         ("worker quarantine v --port 9 --reason stray", 0),
         ("worker lift v --port 9", 0),
+        ("worker lift v --port 9", 3),
+        ("worker lift v --gpu 0", 3),
+        ("worker quarantine v --gpu 0", 0),
+        ("worker lift v --gpu 0", 0),
+        ("worker apply v --label rack=1", 0), // keeps the label that the next line selects
         ("allocate b --selector zone=a --ports 2 --gpu 0 --gpu-memory 1GiB --uid u", 0),
         ("allocate b --selector zone=a --ports 2 --gpu 0 --gpu-memory 1GiB --uid u -o json", 0),
         ("allocate b --worker v --ports 1", 4),
@@ -1126,7 +1170,13 @@ async fn each_subcommand_returns_its_exit_code() {
         ("lease list -o json", 0),
         ("lease get 999", 3),
         ("lease keep-alive 999", 3),
-        ("lease revoke 999", 0),
+        ("lease revoke 999", 3),
+        ("worker remove nope", 3),
+        ("worker remove nope --force --yes", 3),
+        ("release nope --force", 3),
+        ("release --prefix nope --yes", 3),
+        ("stop --selector app=nope --yes", 3),
+        ("update --prefix nope --time 1h --yes", 3),
         ("attach b --token 1 --lease 999", 4),
         ("worker drain v", 0),
         ("release b --force --reason test", 0),
@@ -1136,6 +1186,7 @@ async fn each_subcommand_returns_its_exit_code() {
         ("worker remove v --force --reason test", 0),
         ("list --worker w --port 40000", 0),
         ("list --worker nope", 3),
+        ("queue --worker nope", 3),
         ("list -o wide", 0),
         ("worker list -o wide", 0),
         ("release --prefix a --dry-run", 0),

@@ -27,7 +27,7 @@ fn invalid_membership_changes_are_refused() {
     cluster.cli(&["member", "remove", "0"]).refused(2, "0");
     // The id of a removed member is never used again.
     cluster.cli(&["member", "remove", "4"]).ok();
-    cluster.cli(&["member", "remove", "4"]).ok();
+    cluster.cli(&["member", "remove", "4"]).refused(3, "there is no member 4");
     assert_eq!(cluster.ended(at), Some(0));
     refused(add(&cluster, "4", "127.0.0.1:1", "127.0.0.1:2"), "is never used again");
     // With a dead node among the three, removing another one would leave no majority.

@@ -38,7 +38,7 @@ fn revoked_lease_ends_its_allocations_and_its_keepalives() {
     let mut keeper = Spawned::cli(&cluster, &["lease", "keep-alive", &first]);
     wait_for("a keepalive", || keeper.stdout().contains("was renewed").then_some(()));
     assert_eq!(cluster.cli(&["lease", "revoke", &first, "-o", "json"]).ok()["revoked"], true);
-    assert_eq!(cluster.cli(&["lease", "revoke", &first, "-o", "json"]).ok()["revoked"], false);
+    cluster.cli(&["lease", "revoke", &first]).refused(3, "no lease");
     assert_eq!(keeper.ended(), 3, "{}", keeper.stderr());
     cluster.cli(&["lease", "get", &first]).refused(3, "no lease");
     assert_eq!(cluster.cli(&["get", "a", "-o", "json"]).ok()["lease"].to_string(), second);

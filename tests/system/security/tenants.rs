@@ -43,7 +43,8 @@ fn discovery_leads_to_no_other_tenant() {
     };
     let all = "of-alice of-llm of-rival";
 
-    assert_eq!([found("alice", ""), found("alice", "--prefix ''")], ["of-alice"; 2]);
+    assert_eq!(found("alice", ""), "of-alice");
+    resolve("alice", "--prefix ''").refused(2, "--prefix: the value is empty");
     assert_eq!([found("root", &llm), targets("llm", "")], ["of-llm"; 2]);
     resolve("bob", "").refused(3, "only instances of llm, rival, unix:alice match app=llm");
     resolve("root", "").refused(3, "only instances of");

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use portwarden_daemon::{down, paths};
 use serde_json::json;
 
-use crate::error::conflict;
+use crate::error::{conflict, not_found};
 use crate::globals::Globals;
 use crate::output;
 
@@ -17,6 +17,7 @@ Examples:
 Programs that `portwarden run` has started keep running, with their ports and
 GPUs. The next `portwarden up` continues with the same allocations.
 
+Exit code 3: nothing runs with the data in --data-dir.
 Exit code 4: the `portwarden up` of another user is still running.")]
 pub struct Args {
     /// The --data-dir of `portwarden up`, if it had one
@@ -29,8 +30,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let data_dir = args.data_dir.map_or_else(paths::data_dir, Ok)?;
 
     let holder = down::stop(&data_dir).await?;
+    let is_down = format!("portwarden does not run with the data in {}", data_dir.display());
+    if holder.is_none() && !has_default_dir {
+        return Err(not_found(is_down));
+    }
     if holder.is_none()
-        && has_default_dir
         && let Some(socket) = paths::find_socket()
     {
         return Err(conflict(format!(
@@ -44,6 +48,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         Some(pid) => {
             format!("stopped portwarden (process {pid}); the data is in {}", data_dir.display())
         }
-        None => format!("portwarden does not run with the data in {}", data_dir.display()),
+        None => is_down,
     })
 }

@@ -85,9 +85,11 @@ The command asks first if two members have the name, or if you have passed
 --force and the machine may still run.
 
 With an id, it removes the node, and revokes the certificates that `portwarden
-up` has issued to it. The worker and its allocations stay. This also succeeds if
-the node was removed before. After --force, the cluster may accept no changes
-until a majority of the remaining voters is back. No data is lost.")]
+up` has issued to it. The worker and its allocations stay. After --force, the
+cluster may accept no changes until a majority of the remaining voters is back.
+No data is lost.
+
+Exit code 3: there is no such machine or node.")]
     Remove {
         /// Name of the machine, or id of the node
         #[arg(value_parser = target)]
@@ -201,7 +203,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             let left = deadline.saturating_duration_since(Instant::now());
             promote(&client.with_timeout(left), id).await
         }
-        Args::Remove { member: Target::Id(id), force, .. } => client.member_remove(id, force).await,
+        Args::Remove { member: Target::Id(id), force, .. } => {
+            Ok(remove_node(&client, id, force).await?)
+        }
         Args::Remove { member: Target::Name(name), force, yes } => {
             confirm_removal(&client, &name, force, yes).await?;
             Ok(remove_machine(&client, name, force, Instant::now() + globals.timeout()).await?)
@@ -218,6 +222,18 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 
     let members = members.map_err(repeatable)?;
     output::print(globals.output, &members, || output::members_table(&members, globals.output))
+}
+
+/// Removes a node, and fails if it was no member. The request is sent even then, because an
+/// interrupted removal may not have revoked the node's certificates yet.
+async fn remove_node(client: &Client, id: u64, force: bool) -> anyhow::Result<Vec<v1::Member>> {
+    let was_member = client.members().await?.iter().any(|member| member.id == id);
+    let members = client.member_remove(id, force).await.map_err(repeatable)?;
+    if !was_member {
+        let text = format!("there is no member {id}: `portwarden member list` shows the ids");
+        return Err(not_found(text));
+    }
+    Ok(members)
 }
 
 /// Fails unless the name certainly means the machine that the operator wants to remove.

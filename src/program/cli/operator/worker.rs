@@ -1,10 +1,11 @@
 //! `portwarden worker`: registers workers, changes them, and takes them out of service.
 //!
 //! A worker is a machine (or a network namespace) with ranges of ports and a list of GPUs.
-//! `register` and `apply -f` replace its whole description, `apply NAME` only the fields that have
-//! a flag. Allocations on the worker stay in both cases.
+//! `register` and `apply -f` replace its whole description, `apply NAME` only the entries that its
+//! flags name. Allocations on the worker stay in both cases.
 
 mod aliases;
+mod merge;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,13 +19,13 @@ use portwarden_table::{WorkerName, limits};
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
-use crate::error::{repeatable, timed_out, usage};
+use crate::document::{list_or_key, read};
+use crate::error::{not_found, repeatable, timed_out, usage};
 use crate::globals::Globals;
 use crate::layout::wrap;
 use crate::operator::eviction::Eviction;
 use crate::operator::named_machine::NamedMachine;
 use crate::output::{Format, json_objects};
-use crate::scheduler::allocate::{list_or_key, read};
 use crate::user::queue;
 use crate::{output, parse, question};
 
@@ -133,10 +134,10 @@ pub struct Drain {
   portwarden worker remove w1
   portwarden worker remove w1 --force --yes --reason 'host was scrapped'
 
-The command succeeds if the worker does not exist any more. A worker that still
-holds allocations is not removed (exit code 4). With --force these allocations
-are released too, although their programs may still run. The command asks before
-it does that; scripts must give --yes.
+Exit code 3: there is no such worker. A worker that still holds allocations is
+not removed (exit code 4). With --force these allocations are released too,
+although their programs may still run. The command asks before it does that;
+scripts must give --yes.
 
 The machine must be off. The forced removal of a LOST worker interrupts its
 submitted jobs, and those with --requeue start again on other machines.")]
@@ -238,7 +239,7 @@ impl SpecFlags {
         let named = [
             ("address", self.address.is_some()),
             ("labels", !self.label.is_empty() || cleared.no_labels),
-            ("ranges", !self.range.is_empty()),
+            ("ranges", !self.range.is_empty() || cleared.no_ranges),
             ("reserved", !self.reserve.is_empty() || cleared.no_reserve),
             ("gpus", !self.gpu.is_empty() || cleared.no_gpus),
             ("gpu_links", !self.gpu_link.is_empty()),
@@ -285,11 +286,16 @@ pub struct Register {
     group(ArgGroup::new("target").args(["name", "file"]).required(true)),
     after_long_help = "Examples:
   portwarden worker apply -f workers.yaml
-  # Replace the labels, and keep everything else
+  # Set one label, and keep everything else
   portwarden worker apply w1 --label zone=b
-  portwarden worker apply w1 --no-labels
+  # Replace all labels
+  portwarden worker apply w1 --no-labels --label zone=b
 
-A file contains a list of workers, either directly or under the key `workers`:
+A flag changes only the label, the range, the port, the GPU or the link that it
+names. To change an existing GPU, give its index in --gpu.
+
+A file replaces the whole description of its workers. It contains a list of
+them, either directly or under the key `workers`:
   workers:
   - name: w1
     address: 10.0.0.1
@@ -318,14 +324,17 @@ pub struct Apply {
 /// Flags that remove a setting. `worker apply NAME` keeps each setting that has no flag.
 #[derive(Debug, Default, clap::Args)]
 pub struct Cleared {
-    /// Remove all labels
-    #[arg(long, conflicts_with = "label", help_heading = "Advanced")]
+    /// Remove all labels but those of --label
+    #[arg(long, help_heading = "Advanced")]
     pub no_labels: bool,
-    /// Remove all port reservations
-    #[arg(long, conflicts_with = "reserve", help_heading = "Advanced")]
+    /// Remove all ranges but those of --range
+    #[arg(long, help_heading = "Advanced")]
+    pub no_ranges: bool,
+    /// Remove all port reservations but those of --reserve
+    #[arg(long, help_heading = "Advanced")]
     pub no_reserve: bool,
-    /// Remove all GPUs; refused while one is allocated
-    #[arg(long, conflicts_with = "gpu", help_heading = "Advanced")]
+    /// Remove all GPUs but those of --gpu; refused for one that is allocated
+    #[arg(long, help_heading = "Advanced")]
     pub no_gpus: bool,
 }
 
@@ -368,7 +377,9 @@ pub struct Quarantine {
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   portwarden worker lift w1 --port 40010
-  portwarden worker lift w1 --gpu 2")]
+  portwarden worker lift w1 --gpu 2
+
+Exit code 3: none of the ports or GPUs is quarantined.")]
 pub struct Lift {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
@@ -402,7 +413,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             if fields.is_empty() {
                 return Err(usage("nothing to change: pass a flag such as --label or --range"));
             }
-            let spec = spec.spec()?;
+            let old = client.worker_get(&name, None).await?.worker.unwrap_or_default();
+            let spec = merge::onto(old.spec.unwrap_or_default(), spec, &cleared)?;
             aliases::check_update(&client, &name, &spec, &fields).await?;
             client.worker_update(&name, spec, fields).await
         }
@@ -432,6 +444,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         Args::Lift(Lift { name: worker, resources }) => {
             let ports = parse::expand(&resources.port);
             let gpus = resources.gpu;
+            check_quarantined(&client, &worker, &ports, &gpus).await?;
             let request = v1::LiftQuarantineRequest { worker, ports, gpus };
             client.worker_lift_quarantine(request).await
         }
@@ -440,6 +453,32 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let worker = response.map_err(repeatable)?.worker.unwrap_or_default();
     let text = || output::worker_text(&worker, globals.output);
     output::print(globals.output, &output::Worker(&worker), text)
+}
+
+/// Fails unless `lift` would free one of these ports or GPUs. It also frees a closing port.
+async fn check_quarantined(
+    client: &Client,
+    name: &str,
+    ports: &[u32],
+    gpus: &[u32],
+) -> anyhow::Result<()> {
+    let worker = client.worker_get(name, None).await?.worker.unwrap_or_default();
+    let withholds_port = |range: &v1::RangeUse| {
+        let quarantined = range.quarantined.iter().map(|port| port.number);
+        let listed: BTreeSet<u32> = quarantined.chain(range.closing.iter().copied()).collect();
+        let is_cut_short = listed.len() < (range.quarantined_count + range.closing_count) as usize;
+        ports.iter().any(|port| is_cut_short || listed.contains(port))
+    };
+    let is_withheld = |gpu: &v1::GpuUse| gpus.contains(&gpu.index) && gpu.quarantine.is_some();
+    if worker.ranges.iter().any(withholds_port) || worker.gpus.iter().any(is_withheld) {
+        return Ok(());
+    }
+
+    let kind = if gpus.is_empty() { "ports" } else { "GPUs" };
+    Err(not_found(format!(
+        "worker {name} has no quarantine of these {kind}; `portwarden worker get {name}` shows its \
+         quarantines"
+    )))
 }
 
 async fn get(client: &Client, name: &str, format: Format) -> anyhow::Result<()> {
@@ -504,6 +543,9 @@ json_objects! {
 
 async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result<()> {
     let Remove { name, force, reason, yes } = args;
+    // The response cannot tell a wrong name from the effect of an earlier attempt.
+    client.worker_get(&name, None).await?;
+
     let mut held = Vec::new();
     let response = if force {
         let machine = NamedMachine::read(client, &name).await?;
@@ -524,10 +566,9 @@ async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result
         client.worker_remove(&name).await.map_err(repeatable)?
     };
 
+    let response = v1::RemoveResponse { removed: true, ..response };
     output::print(format, &Removed(&response, &held), || {
-        if !response.removed {
-            format!("worker {name} does not exist")
-        } else if held.is_empty() {
+        if held.is_empty() {
             format!("removed worker {name}")
         } else {
             let count = held.len();

@@ -9,8 +9,6 @@
 //! `explain` uses the same flags and files ([`Source`]), and `run` the same flags ([`ClaimFlags`]).
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::Read as _;
 use std::time::Duration;
 
 use clap::{ArgGroup, ValueEnum};
@@ -20,8 +18,8 @@ use portwarden_proto::v1::port_request::Ports;
 use portwarden_proto::{Precondition, Reason, v1};
 use portwarden_table::{InstanceName, RangeName, Uid, WorkerName, limits};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 
+use crate::document::{list_or_key, read};
 use crate::error::{repeat_with, usage};
 use crate::globals::Globals;
 use crate::user::queue::{self, RankFlags};
@@ -219,7 +217,7 @@ Examples:
     --gpu-memory 8GiB
   portwarden allocate train --gpus 4 --gpu-model A100,H100 --gpu-linked
   portwarden allocate qwen-0 --worker w1 --ports 1 --lease 7 --confirm-within 2m
-  portwarden allocate qwen-0 --worker w1 --ports 1 --dry-run
+  portwarden allocate qwen-0 --selector='' --ports 1 --dry-run    # any worker
   portwarden allocate qwen-3.a81f --slot qwen-3 --ensure --ports 1 -o json
   portwarden allocate -f gang.yaml -o json
   portwarden allocate -f gang.yaml --wait 1h --priority 10
@@ -493,26 +491,6 @@ struct GpusInFile {
     linked: bool,
 }
 
-/// Reads and parses a text file, or stdin if `file` is `-`. An error names the file.
-pub(crate) fn read<T>(file: &str, parse: fn(&str) -> Result<T, String>) -> anyhow::Result<T> {
-    /// More than the largest request that a node accepts.
-    const FILE_MAX_BYTES: u64 = 8 << 20;
-
-    let mut text = String::new();
-    let read = match file {
-        "-" => std::io::stdin().take(FILE_MAX_BYTES + 1).read_to_string(&mut text),
-        _ => File::open(file)
-            .and_then(|opened| opened.take(FILE_MAX_BYTES + 1).read_to_string(&mut text)),
-    };
-
-    let parsed = match read {
-        Ok(bytes) if bytes as u64 <= FILE_MAX_BYTES => parse(&text),
-        Ok(_) => Err(format!("the file is larger than {FILE_MAX_BYTES} bytes")),
-        Err(error) => Err(error.to_string()),
-    };
-    parsed.map_err(|why| usage(format!("{file}: {why}")))
-}
-
 pub(crate) fn parse_claims(text: &str) -> Result<Vec<v1::Claim>, String> {
     let claims: Vec<ClaimInFile> = list_or_key(text, "claims")?;
     if claims.is_empty() || claims.len() > limits::CLAIMS_MAX {
@@ -521,24 +499,6 @@ pub(crate) fn parse_claims(text: &str) -> Result<Vec<v1::Claim>, String> {
         return Err(format!("claims: the file has {count} claims; 1 to {max} are allowed"));
     }
     parse::each("claims", claims, |claim| claim_from_file(claim).map_err(|why| format!(".{why}")))
-}
-
-/// Parses a YAML or JSON list that is the whole document, or stands under `key`. Errors name the
-/// line and column.
-pub(crate) fn list_or_key<T: DeserializeOwned>(text: &str, key: &str) -> Result<Vec<T>, String> {
-    match yaml_or_json(text)? {
-        serde_norway::Value::Sequence(_) => yaml_or_json(text),
-        serde_norway::Value::Mapping(keys) if keys.keys().eq([key]) => yaml_or_json(text)
-            .map(|lists: BTreeMap<String, Vec<T>>| lists.into_values().flatten().collect()),
-        _ => Err(format!("must be a list, or a mapping with the single key {key:?}")),
-    }
-}
-
-/// The YAML parser reads most JSON, but refuses a leading tab and the escapes of a surrogate pair,
-/// for example.
-fn yaml_or_json<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    serde_norway::from_str(text)
-        .or_else(|error| serde_json::from_str(text).map_err(|_| error.to_string()))
 }
 
 fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
@@ -649,13 +609,6 @@ mod tests {
             let value: serde_norway::Value = serde_norway::from_str(yaml).unwrap();
             let json = serde_json::to_string(&value).unwrap();
             assert_eq!(parse_claims(&json), Ok(parse_claims(yaml).unwrap()), "{json}");
-        }
-    }
-
-    #[test]
-    fn json_need_not_be_valid_yaml() {
-        for json in ["\t[\"🚀\"]", r#"["\ud83d\ude80"]"#, "{\"key\"\n: [\"🚀\"]}"] {
-            assert_eq!(list_or_key(json, "key"), Ok(vec!["🚀".to_string()]), "{json}");
         }
     }
 

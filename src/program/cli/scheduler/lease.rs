@@ -55,7 +55,7 @@ The lease ends when it has not been renewed for this time. Renew it with
     #[command(after_long_help = "Examples:
   portwarden lease revoke 7
 
-The command also succeeds if the lease has ended already.")]
+Exit code 3: there is no such lease, or it has ended already.")]
     Revoke(Named),
     /// List leases
     #[command(after_long_help = "Examples:
@@ -130,14 +130,11 @@ async fn get(client: &Client, id: u64, format: Format) -> anyhow::Result<()> {
 }
 
 async fn revoke(client: &Client, id: u64, format: Format) -> anyhow::Result<()> {
+    // The response cannot tell a wrong id from the effect of an earlier attempt.
+    client.lease_get(id, None).await?;
     let answer = client.lease_revoke(id).await.map_err(repeatable)?;
-    output::print(format, &answer, || {
-        if answer.revoked {
-            format!("revoked lease {id}")
-        } else {
-            format!("lease {id} does not exist, or has ended already")
-        }
-    })
+    let answer = v1::RevokeResponse { revoked: true, ..answer };
+    output::print(format, &answer, || format!("revoked lease {id}"))
 }
 
 async fn keep_alive(client: Client, args: KeepAlive, globals: &Globals) -> anyhow::Result<()> {

@@ -17,10 +17,10 @@ use portwarden_table::InstanceName;
 use portwarden_user::names::User;
 use serde::Serialize;
 
-use crate::error::fenced_by;
+use crate::error::{fenced_by, not_found};
 use crate::globals::Globals;
 use crate::output::{Format, json_objects};
-use crate::targets::ask_about;
+use crate::targets::{ask_about, nothing_selected};
 use crate::user::list::{self, SELECTION, SelectionFlags};
 use crate::{account, output, parse, places};
 
@@ -39,8 +39,9 @@ const LINGERS: &str =
   portwarden release --selector model=qwen --dry-run
   portwarden release --selector model=qwen --worker w1 --yes
 
-The command also succeeds if the allocation does not exist. --force releases it
-without its token, and the cluster records the reason.
+With --token, the command also succeeds if the allocation does not exist, so it
+can be repeated. --force releases it without its token, and the cluster records
+the reason. Exit code 3: --force or a selection has found no allocation.
 
 The instance may still run. So on a worker with an agent, an allocation with
 GPUs or host memory is LINGERING until the agent has seen the instance end. So is
@@ -156,6 +157,11 @@ async fn force(
     }
 
     let response = release(&found.name).await?;
+    if found.held.is_empty() && !response.released && !response.place_ended {
+        return Err(not_found(format!(
+            "there is no allocation {name}; `portwarden list` shows all allocations"
+        )));
+    }
     Ok((found.name, response))
 }
 
@@ -181,6 +187,9 @@ async fn release_selected(client: &Client, args: &Args, format: Format) -> anyho
     let found = args.selection.to_selection(false).changeable(client).await?;
     if args.dry_run {
         return list::print(format, &found);
+    }
+    if found.is_empty() {
+        return Err(nothing_selected());
     }
     if !args.yes {
         ask_about(&found, "Release them?", format)?;

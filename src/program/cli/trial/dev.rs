@@ -91,7 +91,7 @@ Try, in another terminal:
   portwarden worker register gpu1 --address 127.0.0.1 --range service=40000-40063 \
     --gpu memory=24GiB,model=RTX4090
   portwarden allocate web-1 --worker gpu1 --ports 1
-  portwarden allocate qwen-1 --selector '' --ports 1 --gpus 1 --gpu-memory 1GiB
+  portwarden allocate qwen-1 --ports 1 --gpus 1 --gpu-memory 1GiB
   portwarden list
   portwarden status
   curl -s {http}/metrics

@@ -44,7 +44,7 @@ pub struct Args {
 }
 
 // Flags that select allocations. An allocation must match all of them.
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, Default, PartialEq, clap::Args)]
 pub(crate) struct SelectionFlags {
     /// Only allocations on this worker
     #[arg(long, value_parser = parse::name::<WorkerName>)]

@@ -106,12 +106,17 @@ json_objects! {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let request = v1::ListQueueRequest {
-        worker: args.worker.unwrap_or_default(),
+        worker: args.worker.clone().unwrap_or_default(),
         selector: args.selector.unwrap_or_default(),
         name_prefix: args.prefix.unwrap_or_default(),
         ..Default::default()
     };
-    let mut requests = globals.client()?.queue(request).await?.items;
+    let client = globals.client()?;
+    let mut requests = client.queue(request).await?.items;
+    // Distinguish a worker without requests from one that does not exist.
+    if let (Some(worker), []) = (&args.worker, requests.as_slice()) {
+        client.worker_get(worker, None).await?;
+    }
     requests.retain(|request| {
         (request.mine || !args.mine) && is_owner(args.owner.as_deref(), &request.owner)
     });

@@ -130,7 +130,7 @@ struct Query {
     selector: String,
     /// The instances of this owner: unix:alice, @ml, or the name of an access token [default: you
     /// and your team]
-    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(long)]
     owner: Option<String>,
     /// The instances of all owners, although any caller can set any label
     #[arg(long, conflicts_with = "owner", help_heading = "Other owners")]
@@ -170,10 +170,9 @@ impl Query {
     }
 
     fn owners_for(&self, user: &User) -> Owners {
-        let has_prefix = self.prefix.as_ref().is_some_and(|prefix| !prefix.is_empty());
         match (&self.owner, &self.name) {
             (Some(owner), _) => Owners::Named(owner.clone()),
-            _ if self.all_owners || has_prefix => Owners::All,
+            _ if self.all_owners || self.prefix.is_some() => Owners::All,
             (None, Some(name)) if name.contains('/') => Owners::All,
             (None, Some(_)) if user.is_unix_user => Owners::UserOrSchedulers(user.caller.clone()),
             (None, Some(_)) => Owners::Schedulers,

@@ -14,7 +14,7 @@ use tonic::Code;
 use crate::error::timed_out;
 use crate::globals::Globals;
 use crate::output::Format;
-use crate::targets::TargetFlags;
+use crate::targets::{TargetFlags, unless_ended};
 use crate::{account, output, parse, places};
 
 #[derive(Debug, clap::Args)]
@@ -45,9 +45,10 @@ The command changes no job of another cluster. But if the cluster of a job that
 you name is gone, it gives the job up, and ends its program on this machine. The
 exit code is 6 if the program may still run on another one.
 
-Exit code 3: there is no such allocation. Exit code 6: --wait is over. The
-request to stop stays valid then, and also if you interrupt the command. Exit
-code 1: your disk cannot record the stop of the jobs that the error names.")]
+Exit code 3: there is no such allocation, all named jobs had already ended, or a
+filter selects nothing. Exit code 6: --wait is over. The request to stop stays
+valid then, and also if you interrupt the command. Exit code 1: your disk cannot
+record the stop of the jobs that the error names.")]
 pub struct Args {
     /// Reason to show to the holder
     #[arg(long, default_value = "", hide_default_value = true)]
@@ -88,10 +89,10 @@ async fn find_named(
     names: &[String],
     for_good: bool,
     connect: impl Fn(&Connection) -> Option<Client>,
-) -> Result<(Targets, Vec<String>), JobError> {
+) -> anyhow::Result<(Targets, Vec<String>)> {
     let absence = match Targets::named_to_stop(client, submitter, names, &connect).await {
         Err(error) if is_absence(&error) => error,
-        found => return Ok((found?, Vec::new())),
+        found => return Ok((unless_ended(found?)?, Vec::new())),
     };
 
     let (mut ended, mut others) = (Vec::new(), Vec::new());
@@ -102,7 +103,7 @@ async fn find_named(
         }
     }
     if ended.is_empty() {
-        return Err(absence);
+        return Err(absence.into());
     }
 
     let targets = Targets::named_to_stop(client, submitter, &others, &connect).await;

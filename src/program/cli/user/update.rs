@@ -29,7 +29,10 @@ reach only the jobs that run or are in the queue, and the command says which.
 
 Without a name, the command changes every allocation and request that matches
 the other flags. It shows them and asks first; scripts must pass --yes. If some
-changes are refused, the others still take effect, and the command fails."
+changes are refused, the others still take effect, and the command fails.
+
+Exit code 3: there is no such allocation, all named jobs had already ended, or a
+filter selects nothing."
 )]
 pub struct Args {
     /// New time limit, such as 8h (1s to 3650d)
