@@ -145,9 +145,9 @@ func (a *affinity) recordRefusal(other string) error {
 
 // postToOwnCluster is like post, but first requests the members if they are unknown or outdated.
 // The socket of `up` is exempt, because it finds the nodes of its cluster itself.
-func (c *Client) postToOwnCluster(ctx context.Context, node *pool, lane lane, method string, body []byte) ([]byte, *failure) {
+func (c *Client) postToOwnCluster(ctx context.Context, node *pool, lane lane, method string, body []byte, guard *guard) ([]byte, *failure) {
 	if node.isSocket || !c.affinity.isListDue() {
-		return c.post(ctx, node, lane, method, body)
+		return c.post(ctx, node, lane, method, body, guard)
 	}
 
 	expected := c.affinity.cluster().id
@@ -158,13 +158,13 @@ func (c *Client) postToOwnCluster(ctx context.Context, node *pool, lane lane, me
 		return nil, failed
 	}
 	c.affinity.accept(expected, found)
-	return c.post(ctx, node, lane, method, body)
+	return c.post(ctx, node, lane, method, body, guard)
 }
 
 // listMembers makes one attempt. Every node responds to it without its leader.
 func (c *Client) listMembers(ctx context.Context, node *pool, lane lane) (cluster, *failure) {
 	request := []byte(`{"endpointsOnly": true}`)
-	response, failed := decode[membersResponse](c.post(ctx, node, lane, "Cluster/ListMembers", request))
+	response, failed := decode[membersResponse](c.post(ctx, node, lane, "Cluster/ListMembers", request, nil))
 
 	found := cluster{id: response.ClusterID}
 	for _, member := range response.Members {

@@ -46,6 +46,7 @@ const (
 //
 // Call retries the request unchanged, unless it is a batch or a stop, or has the field `force`. It
 // chooses no uids and withdraws nothing, so use [Client.Allocate] and [Client.Ensure] for claims.
+// A delayed attempt of a setting, such as "Queue/SetQuota", never undoes a later one.
 func (c *Client) Call(ctx context.Context, method string, request, response any) error {
 	body, err := json.Marshal(request)
 	if err != nil {
@@ -100,6 +101,7 @@ func callInLane[T any](ctx context.Context, c *Client, lane lane, method string,
 		return response, false, invalid("cannot encode the request for %s: %v", method, err)
 	}
 
+	guard := c.newGuard(method)
 	// Each endpoint keeps only its last error.
 	causes := make([]error, len(c.endpoints))
 	var last *failure
@@ -110,7 +112,12 @@ func callInLane[T any](ctx context.Context, c *Client, lane lane, method string,
 
 		index := c.preferred.Load()
 		var failed *failure
-		response, failed = attempt[T](ctx, c, index, lane, method, body, c.shares(effect, number))
+		for {
+			response, failed = attempt[T](ctx, c, index, lane, method, body, guard, c.shares(effect, number))
+			if !c.renewGuard(guard, failed) {
+				break
+			}
+		}
 		<-c.inFlight[lane]
 		if failed == nil {
 			return response, inDoubt, nil
@@ -165,14 +172,14 @@ func (c *Client) shares(effect effect, earlierAttempts int) int {
 }
 
 // attempt sends the request to one endpoint. If that fails, this and all later calls avoid the node.
-func attempt[T any](ctx context.Context, c *Client, index int64, lane lane, method string, body []byte, shares int) (T, *failure) {
+func attempt[T any](ctx context.Context, c *Client, index int64, lane lane, method string, body []byte, guard *guard, shares int) (T, *failure) {
 	deadline, _ := ctx.Deadline()
 	left := time.Until(deadline)
 	attemptCtx, cancel := context.WithTimeout(ctx, min(max(left/time.Duration(shares), shortestAttempt), attemptTimeout))
 	defer cancel()
 
 	pool := c.endpoints[index].connections()
-	response, failed := decode[T](c.postToOwnCluster(attemptCtx, pool, lane, method, body))
+	response, failed := decode[T](c.postToOwnCluster(attemptCtx, pool, lane, method, body, guard))
 	isCutShort := errors.Is(ctx.Err(), context.Canceled) || left < shortestSilence
 	if failed == nil || failed.outcome == refused || isCutShort {
 		return response, failed

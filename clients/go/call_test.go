@@ -50,7 +50,7 @@ type script struct {
 }
 
 type received struct {
-	method, body, authorization string
+	method, body, authorization, requestID, seen string
 }
 
 func (s *script) ServeHTTP(response http.ResponseWriter, request *http.Request) {
@@ -59,7 +59,9 @@ func (s *script) ServeHTTP(response http.ResponseWriter, request *http.Request) 
 
 	body, _ := io.ReadAll(request.Body)
 	method := strings.TrimPrefix(request.URL.Path, "/portwarden.v1.")
-	s.requests = append(s.requests, received{method, string(body), request.Header.Get("Authorization")})
+	header := request.Header.Get
+	s.requests = append(s.requests,
+		received{method, string(body), header("Authorization"), header("X-Request-Id"), header("Portwarden-Seen")})
 
 	next := `{"revision": "7"}`
 	if len(s.responses) > 0 {
@@ -158,6 +160,21 @@ func TestOnlyAStaleTokenSettlesALostRelease(t *testing.T) {
 		if err := client.Release(background, ReleaseRequest{Name: "web", Token: 7}); !errors.Is(err, want) {
 			t.Errorf("%s: got %v, want %v", precondition, err, want)
 		}
+	}
+}
+
+func TestOutdatedSettingIsSentAgainWithTheSameID(t *testing.T) {
+	client, node := connect(t, Config{}, lost, problem("aborted", "OUTDATED_SETTING", `"seen": "7"`))
+	check(t, client.Call(background, "Queue/SetTeam", struct{}{}, nil))
+	check(t, client.Call(background, "Queue/SetTeam", struct{}{}, nil))
+	check(t, client.Release(background, ReleaseRequest{Name: "web", Token: 7}))
+
+	var ids, seen []string
+	for _, request := range node.received() {
+		ids, seen = append(ids, request.requestID), append(seen, request.seen)
+	}
+	if !slices.Equal(seen, []string{"0", "0", "7", "7", ""}) || ids[0] != ids[1] || ids[1] != ids[2] || ids[2] == ids[3] {
+		t.Errorf("sent the numbers %q with the ids %q", seen, ids)
 	}
 }
 

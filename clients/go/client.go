@@ -73,7 +73,9 @@ type Client struct {
 	affinity  *affinity
 
 	// revision is the newest revision that the client has recorded, or 0.
-	revision    atomic.Uint64
+	revision atomic.Uint64
+	// seenSetting is the last number of a setting that a node has sent, or 0.
+	seenSetting atomic.Uint64
 	withdrawals withdrawals
 
 	// background ends with Close, and ends the renewals of leases and the withdrawals.

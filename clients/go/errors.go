@@ -48,6 +48,7 @@ const (
 	keyOtherCluster    = "other_cluster"
 	keyReplacedCluster = "replaced_cluster"
 	keyRevision        = "revision"
+	keySeen            = "seen"
 )
 
 // Error is a refusal by the cluster. The request has changed nothing.
@@ -194,7 +195,7 @@ func outcomeOf(status Error) outcome {
 			return notDone
 		}
 		return refused
-	case "CAPACITY", "LOW_SPACE", "PAGE_EXPIRED":
+	case "CAPACITY", "LOW_SPACE", "PAGE_EXPIRED", "OUTDATED_SETTING":
 		return refused
 	}
 

@@ -18,7 +18,7 @@ import (
 const responseMaxBytes = 64 << 20
 
 // post makes one attempt, and returns the body of a successful response.
-func (c *Client) post(ctx context.Context, node *pool, lane lane, method string, body []byte) ([]byte, *failure) {
+func (c *Client) post(ctx context.Context, node *pool, lane lane, method string, body []byte, guard *guard) ([]byte, *failure) {
 	defer node.closeIfRetired()
 
 	var hasConnected atomic.Bool
@@ -27,6 +27,7 @@ func (c *Client) post(ctx context.Context, node *pool, lane lane, method string,
 	if err != nil {
 		return nil, &failure{outcome: notDone, cause: err}
 	}
+	guard.addHeaders(request.Header)
 
 	response, err := node.transports[lane].RoundTrip(request)
 	if err != nil && !hasConnected.Load() {

@@ -13,6 +13,7 @@ Times are in seconds.
 | `release NAME`   | releases the result of `allocate`       | `released`                       |
 | `burst COUNT`    | fills and frees that many slots at once | `done`                           |
 | `list`           | lists all allocations                   | `listed COUNT`                   |
+| `quota GPUS`     | sets the default quota; not in Rust     | `set`                            |
 | `lease TTL`      | creates a lease, and keeps it alive     | `lease ID`                       |
 | `hold TTL`       | allocates `web` on a lease of its own   | `granted TOKEN`                  |
 | `wait-for-loss`  | waits until that lease or hold is lost  | `lost`, or `held` at the timeout |

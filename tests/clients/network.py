@@ -69,7 +69,7 @@ def listens(address: str) -> bool:
 
 
 class Relay:
-    """Forwards TCP connections to a node, and loses the responses that contain a given text.
+    """Forwards TCP connections to a node, and loses or delays messages that contain a given text.
 
     Without TLS, both protocols have their strings as plain bytes, so the relay needs to understand
     neither.
@@ -82,6 +82,8 @@ class Relay:
         self._frozen: set[socket.socket] = set()
         self._to_break = self._to_swallow = b""
         self._breaks_once = False
+        self._to_delay = b""
+        self._delays_once = False
 
         self.address = f"{host}:{self._listener.getsockname()[1]}"
         self.advertised = self.address
@@ -89,6 +91,8 @@ class Relay:
         self.detours: list[str] = []
         """The next connections reach these addresses instead, as through a load balancer."""
         self.requests = bytearray()
+        self.delayed: list[bytes] = []
+        """The requests that `delay` has held back, and whose clients have stopped waiting."""
         self.losses = 0
         self.peak_connections = 0
         threading.Thread(target=self._accept, daemon=True).start()
@@ -101,13 +105,25 @@ class Relay:
         """Silences each connection at its first response with this text, until `heal`."""
         self._to_swallow = text.encode()
 
+    def delay(self, text: str, once: bool = False) -> None:
+        """Holds back each HTTP/1.1 request with this text in its first line, until `heal`."""
+        self._to_delay, self._delays_once = text.encode(), once
+
+    def deliver_delayed(self) -> None:
+        """Sends the delayed requests to the node, and waits for its response to each."""
+        for request in self.delayed.copy():
+            with connect(self._node) as node:
+                node.settimeout(READY_TIMEOUT)
+                node.sendall(request)
+                assert node.recv(1 << 16), "the node does not respond to a delayed request"
+
     def freeze(self) -> None:
         """Silences the open connections. New ones work."""
         self._frozen = self._connections.copy()
 
     def heal(self) -> None:
         """Ends all faults, and closes all connections."""
-        self._to_break = self._to_swallow = b""
+        self._to_break = self._to_swallow = self._to_delay = b""
         for connection in self._connections.copy():
             _shut_down(connection)
 
@@ -132,10 +148,21 @@ class Relay:
             with suppress(OSError):
                 while data := client.recv(1 << 16):
                     self.requests += data
+                    if self._to_delay and self._to_delay in data:
+                        self._hold_back(data, client)
+                        break
                     node.sendall(data)
             self._connections.discard(client)
             _shut_down(node)
             responses.join()
+
+    def _hold_back(self, request: bytes, client: socket.socket) -> None:
+        if self._delays_once:
+            self._to_delay = b""
+        with suppress(OSError):
+            while data := client.recv(1 << 16):
+                request += data
+        self.delayed.append(request)
 
     def _respond(self, node: socket.socket, client: socket.socket) -> None:
         # Another length would break the framing of both protocols.

@@ -130,6 +130,31 @@ def test_grant_with_an_unknown_outcome_is_withdrawn(
     wait_for(lambda: not tokens(observer), "the grant is withdrawn")
 
 
+# Delayed requests.
+
+
+# The relay cannot delay a request of gRPC, which depends on the state of its connection.
+@pytest.mark.parametrize("library", ["python", "go"])
+@pytest.mark.parametrize("retry_arrives", [True, False])
+def test_late_attempt_does_not_undo_a_later_setting(
+    relay: Relay, connect: Connect, observer: Client, retry_arrives: bool
+) -> None:
+    client = connect([relay.address])
+    assert client.call("list") == Result("listed", "0")
+
+    relay.delay("Queue/SetQuota", once=retry_arrives)
+    if retry_arrives:
+        assert client.call("quota", 4) == Result("set")
+    else:
+        assert client.call("quota", 4, SHORT_TIMEOUT).word == "unknown"
+    wait_for(lambda: relay.delayed, "the client abandons its first attempt")
+
+    relay.heal()
+    assert client.call("quota", 8) == Result("set")
+    relay.deliver_delayed()
+    assert observer.default_quota().gpus == 8
+
+
 # Cancelled calls.
 
 

@@ -102,6 +102,20 @@ def test_stale_token_is_conclusive_after_a_lost_response(node: Fake, pw: Client)
         pw.release(allocation)
 
 
+def test_outdated_setting_is_sent_again_with_the_same_id(node: Fake, pw: Client) -> None:
+    outdated, done = reason("aborted", "OUTDATED_SETTING", seen="7"), (200, {"revision": "1"})
+    node.answers["Queue/SetTeam"].extend([LOST_REQUEST, outdated, done, done])
+    pw.with_timeout(60).set_team("@ml", [])
+    pw.set_team("@ml", [])
+    pw.release(pw.allocate(WEB))
+
+    guarded = [headers for headers in node.headers if "Portwarden-Seen" in headers]
+    assert [headers["Portwarden-Seen"] for headers in guarded] == ["0", "0", "7", "7"]
+    *first_call, second_call = (headers["X-Request-Id"] for headers in guarded)
+    assert len(set(first_call)) == 1
+    assert second_call not in first_call
+
+
 def test_expired_uid_is_replaced_only_if_the_client_chose_it(node: Fake, pw: Client) -> None:
     expired = reason("failed_precondition", "UID_EXPIRED", revision="7")
     node.answers["Allocator/Allocate"].append(expired)

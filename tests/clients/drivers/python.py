@@ -14,6 +14,7 @@ from portwarden_client import (
     Gpus,
     OutcomeUnknown,
     Ports,
+    Quota,
     Refused,
     Unavailable,
 )
@@ -54,6 +55,9 @@ class Driver(ExitStack):
             return "done"
         if command == "list":
             return f"listed {len(pw.allocations())}"
+        if command == "quota":
+            pw.set_default_quota(Quota(gpus=int(argument)))
+            return "set"
         if command == "lease":
             lease = self.enter_context(pw.lease(float(argument)))
             self.lost = lease.lost

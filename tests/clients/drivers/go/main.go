@@ -104,6 +104,9 @@ func (d *driver) execute(ctx context.Context, command, argument string) (string,
 	case "list":
 		all, err := d.client.List(ctx, portwarden.Filter{})
 		return fmt.Sprint("listed ", len(all)), err
+	case "quota":
+		request := map[string]any{"quota": map[string]string{"gpus": argument}}
+		return "set", d.client.Call(ctx, "Queue/SetQuota", request, nil)
 	case "lease":
 		lease, err := d.client.NewLease(ctx, seconds(argument))
 		if err != nil {

@@ -3,6 +3,10 @@
 If the response to an attempt is lost, the client repeats the request. The `Effect` of the method
 decides whether a refusal of the repeat shows the outcome of the first attempt. The rules are those
 of the Rust client (`src/api/client/transport/call.rs`).
+
+Most writes also have a guard: the id of the call, and the last number of a setting that the client
+has received. With it, the cluster refuses a late attempt that would undo a later setting. See
+"Guard a setting" in `docs/guides/http.md`.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
+from .. import _error_keys as keys
 from .. import errors
 from .._members.affinity import OTHER_CLUSTER, Finding, Found, choose, is_closed_on_loopback
 from .._members.endpoints import Endpoints, Rotation
@@ -50,6 +55,8 @@ Message = dict[str, Any]
 log = logging.getLogger("portwarden_client")
 
 PATH_PREFIX = "/portwarden.v1."
+REQUEST_ID_HEADER = "X-Request-Id"
+SEEN_HEADER = "Portwarden-Seen"
 ATTEMPT_TIMEOUT = 3.0
 ATTEMPT_TIME_MIN = 0.05
 """Minimum time for another attempt. A shorter one could only make the outcome unknown."""
@@ -86,6 +93,11 @@ class Method(Generic[T]):
     required_field: str = "revision"
     """A field of the response that a node always sends, and a gateway does not."""
     lane: Lane = Lane.ORDINARY
+
+    @property
+    def takes_guard(self) -> bool:
+        """The frequent writes need no guard, because they have a uid or a token."""
+        return self.effect is not Effect.READ and self not in (ALLOCATE, ENSURE, RELEASE)
 
 
 @dataclass(frozen=True)
@@ -237,6 +249,12 @@ class _NoTurn(Exception):
     """The call has waited for its turn until no time was left for an attempt."""
 
 
+class _SeenSetting:
+    """The last number of a setting that a node has sent. The clients of `with_timeout` share it."""
+
+    number = "0"
+
+
 class Caller(Generic[E]):
     """Sends the requests of a client to its endpoints."""
 
@@ -253,6 +271,7 @@ class Caller(Generic[E]):
         self.timeout = timeout
         self._credentials = credentials
         self._scheme = scheme
+        self._seen = _SeenSetting()
 
     def deadline(self) -> float:
         """Returns the end of a call that begins now."""
@@ -285,6 +304,10 @@ class Caller(Generic[E]):
         """Like `call`, and also returns whether an earlier attempt may still take effect."""
         deadline = self.deadline() if deadline is None else deadline
         request_id = str(uuid.uuid4())
+        call_headers = {REQUEST_ID_HEADER: request_id}
+        if method.takes_guard:
+            call_headers[SEEN_HEADER] = self._seen.number
+
         rotation = Rotation(self.endpoints)
         failures: dict[str, str] = {}
         # Long polls have a limit of their own, and a renewal must not wait behind a burst.
@@ -304,13 +327,17 @@ class Caller(Generic[E]):
                     # A large page can take longer on a slow network, as long as it keeps arriving.
                     total = left + delay if method.effect is Effect.READ else limit
                     response = await self.attempt(
-                        rotation.endpoint, method, request, limit, request_id, total
+                        rotation.endpoint, method, request, limit, call_headers, total
                     )
             except _NoTurn:
                 failures[""] = "the other calls of this client have left no time for this one"
                 break
             except errors.Refused as refused:
                 self.answered(rotation)
+                if seen := _newer_setting(refused):
+                    # The cluster now refuses the earlier attempts too, so none can follow this one.
+                    call_headers[SEEN_HEADER] = self._seen.number = seen
+                    continue
                 if uncertain and not _is_conclusive(method.effect, refused):
                     why = f"{uncertain}; a repeat was refused: {refused}"
                     raise errors.OutcomeUnknown(why) from refused
@@ -364,7 +391,7 @@ class Caller(Generic[E]):
         method: Method[T],
         request: dict[str, Any],
         limit: float,
-        request_id: str = "",
+        call_headers: dict[str, str] | None = None,
         total: float | None = None,
     ) -> T:
         """Sends a request to one endpoint, once. Raises `NotDone`, `Uncertain` or `Refused`.
@@ -376,7 +403,7 @@ class Caller(Generic[E]):
 
         try:
             limits = Limits(limit, total or limit)
-            message = await self._send(endpoint, method.path, request, limits, request_id)
+            message = await self._send(endpoint, method.path, request, limits, call_headers or {})
             return _decode_response(method, message)
         except (NotDone, Uncertain) as error:
             # A node that requests a pause is only busy, and new connections would add to its load.
@@ -386,14 +413,20 @@ class Caller(Generic[E]):
             raise
 
     async def _send(
-        self, endpoint: str, path: str, request: Message, limits: Limits, request_id: str
+        self,
+        endpoint: str,
+        path: str,
+        request: Message,
+        limits: Limits,
+        call_headers: dict[str, str],
     ) -> Message:
         headers = {
             **self.headers(),
             "Content-Type": "application/json",
             "Connect-Protocol-Version": "1",
             "Connect-Timeout-Ms": str(max(int(limits.wait * 1000), 1)),
-            "X-Request-Id": request_id or str(uuid.uuid4()),
+            REQUEST_ID_HEADER: str(uuid.uuid4()),
+            **call_headers,
         }
 
         server, body = self.server(endpoint), json.dumps(request).encode()
@@ -583,6 +616,13 @@ def _decode_response(method: Method[T], message: Message) -> T:
         return decode(method.response, message)
     except (TypeError, ValueError, AttributeError) as error:
         raise Uncertain(f"cannot decode the response: {error}") from error
+
+
+def _newer_setting(refused: errors.Refused) -> str | None:
+    """Returns the number with which to send the request again, if its guard was outdated."""
+    seen = str(refused.metadata.get(keys.SEEN))
+    is_number = seen.isascii() and seen.isdigit()
+    return seen if refused.reason == "OUTDATED_SETTING" and is_number else None
 
 
 def _is_conclusive(effect: Effect, refused: errors.Refused) -> bool:

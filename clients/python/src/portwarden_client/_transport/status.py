@@ -138,7 +138,7 @@ def _is_refusal(problem: Problem) -> bool:
     if problem.code == "failed_precondition" or problem.code in _REFUSALS:
         return True
     # A proxy can send any other code after the node has made the change.
-    return problem.reason in (*_REASONS, "SLOW_WATCHER", "PAGE_EXPIRED")
+    return problem.reason in (*_REASONS, "SLOW_WATCHER", "PAGE_EXPIRED", "OUTDATED_SETTING")
 
 
 def _kind_of_refusal(problem: Problem, has_token: bool) -> type[errors.Refused]:
