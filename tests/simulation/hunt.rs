@@ -23,12 +23,14 @@ use crate::runner::{self, Args};
 
 /// The bugs that the simulation rarely or never finds, each with a filter for the tests to try
 /// first.
-const NOT_SIMULATED: [(Bug, &str); 18] = [
+const NOT_SIMULATED: [(Bug, &str); 20] = [
     (Bug::RecoveredEarly, "stale_read_after_restart"),
     (Bug::WipedNodeVotes, "wiped_node_is_refused"),
     (Bug::MoveWithOldSelfAlive, "copy_is_refused_while_the_original_runs"),
     (Bug::SecondReplacementEarly, "membership::sizing::"),
     (Bug::ReadJoinsRound, "read_rounds::"),
+    (Bug::WitnessVoteIgnored, "witness::"),
+    (Bug::WitnessAmongFive, "witness_needs_a_quorum"),
     (Bug::DeposedExpiry, "deposed"),
     (Bug::RenewedTooLate, "timer_queue::"),
     (Bug::GangInPart, "gang"),

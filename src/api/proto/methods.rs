@@ -227,6 +227,12 @@ pub const NEWEST_REVISION: Method<super::peer::RevisionRequest, super::peer::Rev
         types: PhantomData,
     };
 
+/// The request for the vote of a node, with which a leader confirms a read. Clients cannot call it.
+pub const WITNESS: Method<(), super::peer::Witness> = Method {
+    info: MethodInfo { path: "/portwarden.peer.v1.Peer/Witness", ..NEWEST_REVISION.info },
+    types: PhantomData,
+};
+
 /// [`ALLOCATE`] with `dry_run`.
 pub const DRY_RUN: Method<AllocateRequest, AllocateResponse> = ALLOCATE.variant(Effect::Read);
 

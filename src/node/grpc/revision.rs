@@ -25,6 +25,14 @@ impl Api {
         request: peer::RevisionRequest,
         deadline: Deadline,
     ) -> Result<Bytes, Failure> {
+        // Raft does not respond while its disk hangs. The round below then fails in time.
+        if let Some(witness) = &request.witness
+            && let Ok(read_index @ Some(_)) =
+                timeout_at(deadline, self.inner.node.read_index_for(witness)).await
+        {
+            return Ok(encode(&peer::RevisionResponse { read_index, ..Default::default() }));
+        }
+
         let view = if request.urgent {
             self.inner.node.read_urgently(deadline).await?
         } else {
@@ -47,7 +55,7 @@ impl Api {
         deadline: Deadline,
     ) -> Result<Revision, Status> {
         let method = methods::NEWEST_REVISION.info;
-        let request = peer::RevisionRequest { urgent };
+        let request = peer::RevisionRequest { urgent, witness: None };
         let run_locally = || self.serve_newest_revision(request, deadline).boxed();
         // The node sends this request for itself, so it needs no credential of a client.
         let context = Context::unchecked(deadline);

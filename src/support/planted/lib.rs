@@ -37,6 +37,9 @@ bugs! {
     ReadFromFollower = "read-from-follower": "any node answers reads from its own copy";
     ReadBeforeApply = "read-before-apply": "a follower answers a read before it has applied the \
                                             read index";
+    WitnessVoteIgnored = "witness-vote-ignored":
+        "a follower confirms a read although it has voted for another leader";
+    WitnessAmongFive = "witness-among-five": "the leader and one of five voters confirm a read";
     ReleaseIgnoresToken = "release-ignores-token": "a release ignores the fencing token";
     TakeoverKeepsToken = "takeover-keeps-token": "a takeover leaves the token of the former holder \
                                                   valid";

@@ -18,6 +18,7 @@ use super::state::Scenario;
 use super::{Outcome, abort, metrics, output};
 use crate::cluster::{NodeState, Settings};
 use crate::world::HostId;
+use crate::world::net::Quality;
 
 /// The duration of a sync on a healthy disk.
 const SYNC_DELAY: Duration = Duration::from_millis(1);
@@ -74,6 +75,8 @@ pub enum Step {
     Cut(String, Vec<String>),
     /// Lets the links between the first node and each of the others drop large packets.
     Narrow(String, Vec<String>),
+    /// Delays each message between this node and the others.
+    SlowLinks(String, SignedDuration),
     /// Repairs all links. TCP then needs up to 2 s for its retransmissions.
     HealNetwork,
 
@@ -206,6 +209,7 @@ impl Scenario {
             Step::Partition(names) => self.partition(names),
             Step::Cut(name, others) => self.cut(self.slot(name).host, &self.hosts(others)),
             Step::Narrow(name, others) => self.narrow(self.slot(name).host, &self.hosts(others)),
+            Step::SlowLinks(name, delay) => self.slow_links(self.slot(name).host, *delay),
             Step::HealNetwork => self.world.net.mend_all(),
 
             Step::HangDisk(name) => self.slot(name).disk.hang(),
@@ -367,6 +371,16 @@ impl Scenario {
         for other in others {
             self.world.net.set_narrow(host, *other, true);
             self.world.net.set_narrow(*other, host, true);
+        }
+    }
+
+    fn slow_links(&self, host: HostId, delay: SignedDuration) {
+        let delay = delay.unsigned_abs();
+        let quality = Quality { delay_min: delay, delay_max: delay, loss: 0.0 };
+        for other in self.cluster.nodes.iter().map(|slot| slot.host).filter(|other| *other != host)
+        {
+            self.world.net.set_quality(host, other, quality);
+            self.world.net.set_quality(other, host, quality);
         }
     }
 

@@ -59,7 +59,7 @@ use tracing::Instrument as _;
 use self::method::{listing, method, read, write};
 pub(crate) use self::state::Services;
 use crate::api::Context;
-use crate::handler::{Handler, Route, decode};
+use crate::handler::{Handler, Route, decode, encode};
 use crate::request_log::{Outcome, RequestLog, Source};
 use crate::telemetry::span;
 
@@ -144,8 +144,8 @@ pub(crate) fn handler(path: &str) -> Option<&'static Handler<Services>> {
     HANDLERS.iter().find(|handler| handler.method.path == path)
 }
 
-/// Runs the calls that peers forward. They can also request the newest revision, which clients
-/// cannot.
+/// Runs the calls that peers forward. They can also request the newest revision and the vote of
+/// this node, which clients cannot.
 #[tonic::async_trait]
 impl LocalCalls for Services {
     async fn call(
@@ -160,6 +160,11 @@ impl LocalCalls for Services {
         if path == newest_revision.path {
             let request = decode(newest_revision, request)?;
             return Ok(self.api.serve_newest_revision(request, deadline).await?);
+        }
+
+        if path == methods::WITNESS.info.path {
+            let witness = self.api.node().testify();
+            return Ok(encode(&witness.ok_or_else(|| Status::unavailable("there is no vote"))?));
         }
 
         let unknown = || Status::unimplemented(format!("nodes do not forward {path}"));

@@ -21,7 +21,7 @@ use futures::Stream;
 use futures::future::LocalBoxFuture;
 use portwarden_identity::{CertificateId, Principal};
 use portwarden_listener::tls::{MachineCertificates, MachineRequest, NodeTls};
-use portwarden_proto::v1;
+use portwarden_proto::{peer, v1};
 use portwarden_raft::{Dial, Metrics, NodeId, Table};
 use portwarden_storage::{DataDir, LogStore, StoreError};
 use portwarden_table::{
@@ -50,6 +50,7 @@ use crate::requests::backups::Pieces;
 use crate::requests::forward::{LocalCalls, Sender, forward};
 use crate::requests::proposer::Written;
 use crate::requests::watch::Hub;
+use crate::requests::witness;
 
 /// A handle on a running node. Clones refer to the same node.
 #[derive(Clone)]
@@ -352,6 +353,16 @@ impl Node {
         deadline: Deadline,
     ) -> impl Future<Output = Result<Arc<Table>, CallError>> {
         self.parts.reader.read_on_any_node(deadline)
+    }
+
+    /// Returns the vote of this node, with which it confirms a read of its leader.
+    pub fn testify(&self) -> Option<peer::Witness> {
+        witness::testify(&self.parts.replica)
+    }
+
+    /// Returns the read index for a follower, if this node leads and the two are a quorum.
+    pub async fn read_index_for(&self, witness: &peer::Witness) -> Option<u64> {
+        witness::index_for(&self.parts.replica, witness).await
     }
 
     /// Like [`Node::read`], with the capacity that is reserved for keepalives and credentials.

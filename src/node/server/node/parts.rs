@@ -186,7 +186,7 @@ impl Parts {
 
 fn start_reader(replica: Arc<Replica>, follower_reads: Reads, timers: Timers) -> Arc<Reader> {
     let (leader_reads, rounds) = Reads::new();
-    let rounds = read_rounds::run(replica.raft.clone(), replica.view.clone(), rounds);
+    let rounds = read_rounds::run(replica.clone(), rounds);
     spawn_critical("the read rounds", rounds);
 
     let on_overload = Box::new(move || timers.stop_for_overload());

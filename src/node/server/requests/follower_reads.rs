@@ -8,7 +8,8 @@
 //!                         leader
 //! read C arrives          C waits for the next round, because the leader may have chosen the index
 //!                         already
-//! the leader responds     a quorum has confirmed its leadership, and the index is 42
+//! the leader responds     a quorum has confirmed its leadership, and the index is 42; with three
+//!                         voters, this follower's vote is that confirmation (`witness.rs`)
 //! entry 42 is applied     A and B get the table
 //! ```
 //!
@@ -29,6 +30,7 @@ use tokio::time::{Instant, timeout};
 
 use super::forward::{Sender, forward};
 use super::read_rounds::{ROUND_TIMEOUT, Rounds};
+use super::witness::testify;
 use crate::common::outcome::CallError;
 use crate::replica::Replica;
 
@@ -83,7 +85,8 @@ impl Follower<'_> {
         let deadline = Instant::now() + ROUND_TIMEOUT;
         let leader = self.replica.route(deadline).await.ok()??;
         let method = methods::NEWEST_REVISION.info.path;
-        let request = peer::RevisionRequest { urgent: false }.encode_to_vec().into();
+        let request = peer::RevisionRequest { urgent: false, witness: testify(self.replica) };
+        let request = request.encode_to_vec().into();
         let forwarded = forward(self.replica, leader, method, request, Sender::default(), deadline);
         let response = tokio::select! {
             response = forwarded => response,

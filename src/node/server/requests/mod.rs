@@ -3,7 +3,7 @@
 //! | request | entry point | mechanism |
 //! |---|---|---|
 //! | write | [`Writer`] | [`disk_space`], [`throttle`] and [`grant_gate`] admit it, and the [`proposer`] batches it into the log |
-//! | read | [`Reader`] | [`read_rounds`] on the leader, [`follower_reads`] on the other nodes |
+//! | read | [`Reader`] | [`read_rounds`] on the leader, [`follower_reads`] on the other nodes; a [`witness`] saves a round trip |
 //! | any, on a follower | [`forward`] | the leader runs it |
 //! | watch, long poll | [`watch`], [`departures`] | the state machine notifies them of each change |
 //! | backup | [`backups`] | a thread streams a copy of the table |
@@ -24,6 +24,7 @@ pub(crate) mod read_rounds;
 mod reader;
 pub(crate) mod throttle;
 pub mod watch;
+pub(crate) mod witness;
 mod writer;
 
 pub(crate) use self::certificates::CertificateCheck;

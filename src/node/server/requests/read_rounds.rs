@@ -16,18 +16,22 @@
 //! rounds too.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use openraft::ReadPolicy;
 use portwarden_planted::{self as planted, Bug};
-use portwarden_raft::{Raft, Table, TableView};
+use portwarden_raft::Table;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::witness::ask_witnesses;
 use crate::common::outcome::{CallError, RETRY_AFTER, read_error};
 use crate::common::request_trace::{self, Stage};
+use crate::replica::Replica;
 
 /// Maximum number of readers that wait for the next round.
 const READERS_MAX: usize = 16_384;
@@ -40,6 +44,9 @@ const OVERLAP_DELAY: Duration = Duration::from_millis(5);
 /// No further round begins while this many readers are in rounds. This limits the rounds in flight,
 /// and keeps the rounds of a busy node large.
 const OVERLAP_READERS_MAX: usize = 64;
+/// After a slower confirmation, the leader also asks a witness. On a fast network, these further
+/// messages would cost more than they save.
+const WITNESS_DELAY: Duration = Duration::from_millis(10);
 
 const OVERLOADED: CallError = CallError::Overloaded { retry_after: RETRY_AFTER };
 
@@ -148,26 +155,50 @@ impl Rounds {
     }
 }
 
-/// Runs the rounds of the leader. They fail on any other node.
-pub(crate) async fn run(raft: Raft, view: TableView, rounds: Rounds) {
-    rounds.serve(|| confirm_leadership(&raft, &view)).await;
+/// Runs the rounds of the leader until the node stops. They fail on any other node.
+pub(crate) async fn run(replica: Arc<Replica>, rounds: Rounds) {
+    let leader = &Leader { replica: &replica, is_slow: AtomicBool::new(false) };
+    tokio::select! {
+        () = rounds.serve(|| leader.read()) => {}
+        () = replica.network.closed() => {}
+    }
 }
 
-/// Confirms that this node leads, and returns a copy of the table with everything that was
-/// committed before.
-async fn confirm_leadership(raft: &Raft, view: &TableView) -> Result<Arc<Table>, CallError> {
-    if planted::is(Bug::ReadWithoutRound) {
-        return Ok(view.table());
+struct Leader<'a> {
+    replica: &'a Replica,
+    /// The last confirmation has taken longer than [`WITNESS_DELAY`].
+    is_slow: AtomicBool,
+}
+
+impl Leader<'_> {
+    /// Confirms that this node leads, and returns a copy of the table with everything that was
+    /// committed before.
+    async fn read(&self) -> ReadResult {
+        let view = &self.replica.view;
+        if planted::is(Bug::ReadWithoutRound) {
+            return Ok(view.table());
+        }
+
+        let started = Instant::now();
+        let deadline = started + ROUND_TIMEOUT;
+        let confirmed = async {
+            let index = self.confirmed_index(deadline).await?;
+            self.is_slow.store(started.elapsed() > WITNESS_DELAY, Relaxed);
+            Ok(view.wait_for(|table| table.has_applied(index)).await)
+        };
+        timeout_at(deadline, confirmed).await.unwrap_or(Err(CallError::NotLeader { leader: None }))
     }
-    let confirmed = async {
-        let linearizer =
-            raft.get_read_linearizer(ReadPolicy::ReadIndex).await.map_err(read_error)?;
-        let index = linearizer.read_log_id().index();
-        Ok(view.wait_for(|table| table.has_applied(index)).await)
-    };
-    match timeout(ROUND_TIMEOUT, confirmed).await {
-        Ok(result) => result,
-        Err(_) => Err(CallError::NotLeader { leader: None }),
+
+    /// openraft has one heartbeat in flight to each follower, so its confirmation takes up to two
+    /// round trips. On a slow network, a witness is asked too, and the first confirmation counts.
+    async fn confirmed_index(&self, deadline: Instant) -> Result<u64, CallError> {
+        let by_heartbeats = self.replica.raft.get_read_linearizer(ReadPolicy::ReadIndex);
+        let by_witness = async { Box::pin(ask_witnesses(self.replica, deadline)).await };
+        tokio::select! {
+            biased;
+            linearizer = by_heartbeats => Ok(linearizer.map_err(read_error)?.read_log_id().index()),
+            Some(index) = by_witness, if self.is_slow.load(Relaxed) => Ok(index),
+        }
     }
 }
 

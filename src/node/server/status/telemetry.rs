@@ -69,6 +69,7 @@ fn describe_counters() {
         ("portwarden_workers_lost_total", "Workers marked lost because their agent was silent"),
         ("portwarden_preemptions_total", "Preemptible allocations that were asked to end"),
         ("portwarden_overdue_total", "Allocations that did not end in time after a stop or a loss"),
+        ("portwarden_witnessed_read_rounds_total", "Read rounds that one other voter confirmed"),
         ("portwarden_keepalives_total", "Lease keepalives, by result"),
         ("portwarden_reports_total", "Reports of agents, by result"),
         ("portwarden_history_errors_total", "Failed attempts to open, read or write the history"),
@@ -248,6 +249,7 @@ fn start_series_at_zero() {
     counter!("portwarden_workers_lost_total").absolute(0);
     counter!("portwarden_preemptions_total").absolute(0);
     counter!("portwarden_overdue_total").absolute(0);
+    counter!("portwarden_witnessed_read_rounds_total").absolute(0);
     counter!("portwarden_watchers_cut_off_total").absolute(0);
     counter!("portwarden_history_errors_total").absolute(0);
 
