@@ -1,5 +1,5 @@
 //! Measures how long jobs wait, by running them on the real table in simulated time
-//! (docs/concepts/queue.md). It prints:
+//! (docs/internals/queue.md). It prints:
 //!
 //! - the mean waits of a production workload under several rules for reservations,
 //! - the wait of a job for whole machines in an endless stream of other jobs, and its cost, and

@@ -24,9 +24,8 @@ use super::record::LogRecord;
 /// merge.
 ///
 /// The size also bounds the memory: whatever its capacity, each of the 256 shards of sled's cache
-/// keeps a few pages. With values of 6 KiB, a cache of 8 MiB took 37 MB. With sled's reference
-/// count, a value has 2 KiB, which is a size class of the allocator. The next one is a quarter
-/// larger.
+/// keeps a few pages. With sled's reference count, a value has 2 KiB, which is a size class of the
+/// allocator. The next one is a quarter larger.
 const CHUNK_BYTES: usize = (2 << 10) - size_of::<usize>();
 
 const VERSION: u8 = 1;
