@@ -358,7 +358,8 @@ def resume(operator: Operator, ledger: Ledger, revision: int) -> None:
     last_token = max(grant["token"] for grant in ledger.grants())
     ledger.allow_loss(range(revision + 1, last_token + 1))
 
-    operator.run(*GUIDE["Start the new cluster"])
+    start, confirm = GUIDE["Start the new cluster"]
+    operator.run(start + confirm)
     operator.connected(START_AGENTS + "portwarden worker verify ledger")
     operator.wait_until_healthy()
     assert len(operator.member_ids()) == len(PODS)
