@@ -197,7 +197,8 @@ paths:
       description: |-
         Takes the next safe steps towards `count` ready servers of one version, and returns the grants that the caller must
         start with `portwarden run NAME --grant TOKEN`. Any number of replicas of a scheduler call it every few seconds. They
-        need no lease, election or state.
+        need no lease, election or state. At most 45 s should pass between two calls for a service. After a longer pause, the
+        progress has the obstacle SLOW_CALLER.
 
         A service is its name and the caller's identity, so all replicas need the same identity. The cluster stores no desired
         state, and takes no step while nobody calls. Each step is an Allocate or a Stop of the caller, within its scope and quota.
@@ -205,8 +206,8 @@ paths:
         - A missing server is requested, and waits in the queue if necessary.
         - A server is replaced if it is outdated, on a draining worker, or unhealthy for long. Its replacement starts first if
           there is room. Otherwise the server stops only if the replacement would get its place.
-        - If replicas disagree, the highest count applies, and none of their versions is outdated. A call counts for
-          about 20 s, so each replica must call more often than that.
+        - If replicas disagree, the highest count applies, and none of their versions is outdated. The settings of a call
+          expire after 20 s and at least four calls without them.
 
         The order of the steps and their delays can change between versions. Idempotent: after any error, call again.
 
@@ -1974,6 +1975,36 @@ paths:
           $ref: '#/components/responses/Failure'
       tags:
       - Tokens
+  /portwarden.v1.Tokens/Confirm:
+    post:
+      description: |-
+        Confirms access tokens and certificates of clients after a recovery or a restore. The old cluster may have revoked
+        them in the lost changes, so until then their callers can only read, and keep or end their own allocations.
+        The caller is an admin whose credential is new or confirmed, or identifies itself as for Bootstrap. Idempotent.
+        NOT_FOUND: a name belongs to no token, and all certificates are confirmed.
+
+        Role: `bootstrap`.
+      operationId: Tokens_Confirm
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ConfirmCredentialsRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ConfirmCredentialsResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Tokens
   /portwarden.v1.Tokens/List:
     post:
       description: |-
@@ -2826,8 +2857,8 @@ components:
             type: string
           type: object
           description: |-
-            At most 32, with keys and values of at most 63 characters. The label portwarden/private=true keeps the instance
-            out of service discovery, and allows it to listen only at a loopback address.
+            At most 32, with keys of at most 63 characters and values of at most 128. The label portwarden/private=true keeps
+            the instance out of service discovery, and allows it to listen only at a loopback address.
         confirmWithinMs:
           format: uint64
           pattern: ^[0-9]+$
@@ -2981,6 +3012,27 @@ components:
           description: A lease that the runner keeps alive.
         runner:
           $ref: '#/components/schemas/Runner'
+    ConfirmCredentialsRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        names:
+          items:
+            type: string
+          type: array
+          description: Each name confirms the token and the certificates that have it.
+        all:
+          type: boolean
+          description: Confirms all of them. `names` must then be empty.
+    ConfirmCredentialsResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
     ConfirmRequest:
       type: object
       additionalProperties: false
@@ -4996,6 +5048,8 @@ components:
       - CLUSTER_REPLACED
       - TWO_VOTERS
       - ONE_VOTER
+      - CA_KEY_LOST
+      - CREDENTIALS_UNCONFIRMED
       - MEMBER_PENDING
       - MEMBER_UNREACHABLE
       - MEMBER_CUT_OFF
@@ -5048,6 +5102,8 @@ components:
         - `CLUSTER_REPLACED`: Another cluster has replaced this one: a client reports it, or it runs at the address of a member.
         - `TWO_VOTERS`: The cluster has a size of three or more, and only two voters. It stops if one of them restarts.
         - `ONE_VOTER`: The cluster has a size of three or more, and a second member, but only one voter. It stops if that one restarts.
+        - `CA_KEY_LOST`: No voter of a cluster of `portwarden up` has the key of the CA. No machine can join, or renew its certificates.
+        - `CREDENTIALS_UNCONFIRMED`: The cluster has inherited access tokens or certificates of clients, and no operator has confirmed them.
         - `MEMBER_PENDING`: The member was added, and its node has not joined yet.
         - `MEMBER_UNREACHABLE`: No other member can reach the member. The subject also has the worker of its machine, if that is LOST.
         - `MEMBER_CUT_OFF`: The node that responds reaches no majority or no leader, although the cluster has a leader.
@@ -6775,6 +6831,7 @@ components:
       - CERTIFICATES_REVOKED
       - TICK
       - PLACE_ENDED
+      - CREDENTIALS_CONFIRMED
       type: string
       description: |-
         Later versions can add kinds. To keep a copy of the allocations, a client needs none of them: it stores the
@@ -6810,6 +6867,7 @@ components:
         - `CERTIFICATES_REVOKED`: The certificates of a machine were revoked. `reason` has its name.
         - `TICK`: The cluster clock has advanced. Only a watch with `ticks` gets this event.
         - `PLACE_ENDED`: A release or a stop has ended the place that a slot had kept. `reason` has the slot. A place that expires has no event.
+        - `CREDENTIALS_CONFIRMED`: An operator has confirmed access tokens or certificates after a recovery or a restore.
     Worker:
       type: object
       description: 'A worker: its configuration, and how much of it is in use.'
