@@ -20,7 +20,7 @@ use portwarden_jobs::{JobError, LogSettings, Plan, Spec, free_elsewhere, run_att
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{PRIVATE_LABEL, RANK_LABEL, v1};
 use portwarden_run::{
-    self as run, Code, ContainerSource, GrantSpec, JobSpec, OnLeaseLost, Ready, RunError,
+    self as run, ContainerSource, GrantSpec, JobSpec, OnLeaseLost, Ready, RunError,
 };
 use portwarden_table::{InstanceName, Millis, limits};
 use portwarden_user::names::{Named, look_up};
@@ -345,7 +345,7 @@ async fn request_and_run(args: JobFlags, globals: Globals) -> anyhow::Result<()>
     let log = args.log(&globals);
     let mut job = to_job(args, &globals)?;
     check_executable(&job.command[0])?;
-    let code = Code::of_command(&job.command);
+    let code = mistakes::code_of(&job.command);
     mistakes::check(&job, &code).map_err(usage)?;
     slurm::check(&job, None, &code).map_err(usage)?;
     globals.wait_for_up(job.grant.retry_timeout()).await?;

@@ -204,7 +204,7 @@ fn check_code(
 ) -> Result<(), String> {
     let code = match script {
         Some(script) => Code::of_script(&script.interpreter, &script.text),
-        None => Code::of_command(&job.command),
+        None => mistakes::code_of(&job.command),
     };
     mistakes::check(job, &code)?;
 

@@ -1,6 +1,6 @@
 //! Refuses code with which a job would succeed, and have the wrong result.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::Read as _;
 
@@ -12,6 +12,12 @@ use super::program_name::find_program;
 /// Linux reads only this much of a `#!` line.
 const FIRST_LINE_MAX_BYTES: u64 = 256;
 const BYTE_ORDER_MARK: &str = "\u{feff}";
+
+/// Collects the code of a command, whose program can be a script in `PATH`.
+pub(crate) fn code_of(command: &[OsString]) -> Code {
+    let program = find_program(&command[0]).map_or_else(|| command[0].clone(), OsString::from);
+    Code::of_command(&[&[program], &command[1..]].concat())
+}
 
 pub(crate) fn check(job: &JobSpec, code: &Code) -> Result<(), String> {
     check_first_line(&job.command[0])?;
@@ -69,7 +75,7 @@ fn check_accelerate(code: &Code) -> Result<(), String> {
                 ("accelerate", "launch") | ("accelerate-launch" | "accelerate.commands.launch", _)
             )
         };
-        pairs.any(is_launcher) && words[0].text != "echo"
+        pairs.any(is_launcher) && words[0].program() != "echo"
     };
     let names_rank = |word: &Word| word.text.to_lowercase().contains("node_rank");
     // The flag can be in a variable, or in a configuration that the script writes.

@@ -177,7 +177,7 @@ fn tests_for_slurm(code: &Code) -> bool {
         let looks_up = words.iter().any(|word| matches!(&*word.text, "-v" | "which" | "type"));
         words.iter().tuple_windows().any(is_test)
             || (looks_up && has_srun(words))
-            || words[0].text == "sbatch"
+            || words[0].program() == "sbatch"
     })
 }
 
@@ -212,7 +212,7 @@ fn has_srun(words: &[Word]) -> bool {
         word.program() == "srun"
             || word.assigned_variable().is_some() && word.text.split(['=', ' ']).contains(&"srun")
     };
-    !matches!(&*words[0].text, "echo" | "grep" | "ssh") && words.iter().any(is_srun)
+    !matches!(words[0].program(), "echo" | "grep" | "ssh") && words.iter().any(is_srun)
 }
 
 fn equivalent(theirs: &str) -> Option<&'static str> {
