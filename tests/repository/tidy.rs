@@ -139,7 +139,10 @@ const MAY_DISCARD: &[(&str, &[&str])] = &[
     ),
     ("each user id is read as an account of its own", &["probes/bounded.rs by_account"]),
     ("only a name in /proc that is no pid is discarded", &["probes/processes.rs with_ancestors"]),
-    ("the script may exist only where the job starts", &["run/engine_calls.rs read_script"]),
+    (
+        "the script may exist only where the job starts",
+        &["run/code.rs add_command", "run/engine_calls.rs read_script"],
+    ),
     ("only a warning depends on it", &["probes/firewall.rs blind_spot"]),
     (
         "only job control and the order of signals depend on it",
