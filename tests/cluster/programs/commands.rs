@@ -27,6 +27,12 @@ fn sh(cluster: &Cluster, script: &str) -> CliOutput {
     CliOutput::of(&[script], &mut shell)
 }
 
+/// A job scheduler that loses both its cluster and its files would wait for them for ever.
+fn wait_for_end_of_scheduler(cluster: &Cluster) {
+    let locks = ".local/state/portwarden/jobs/portwarden-jobs-*";
+    sh(cluster, &format!("for lock in {locks}; do flock -w 120 $lock true || exit; done")).ok();
+}
+
 fn write(cluster: &Cluster, file: &str, text: impl AsRef<[u8]>) {
     fs::write(cluster.dir().join(file), text).expect("a file");
 }
@@ -52,6 +58,7 @@ fn only_the_name_of_a_program_reaches_the_cluster() {
         (history.as_array().expect("a list").len() == 2).then(|| history.to_string())
     });
     assert!(!history.contains("SECRET"), "{history}");
+    wait_for_end_of_scheduler(&cluster);
 }
 
 #[test]
@@ -86,6 +93,7 @@ fn script_from_windows_has_the_result_of_the_clean_one_or_is_refused() {
     write(&cluster, "job.sh", b"\xff\xfet\0r\0u\0e\0");
     sh(&cluster, "portwarden submit --script job.sh").refused(2, "is not UTF-8");
     sh(&cluster, "portwarden submit --script /dev/zero").refused(2, "limit of 4194304 bytes");
+    wait_for_end_of_scheduler(&cluster);
 }
 
 #[test]
@@ -113,6 +121,7 @@ fn job_that_would_have_the_wrong_result_is_refused() {
     sh(&cluster, "portwarden logs -f $(portwarden submit --gpus 1 --script gres.sh)").ok();
     let each = "while read -r _; do portwarden logs -f $(portwarden submit -- true) || exit; done";
     sh(&cluster, &format!("{each} <gres.sh")).ok();
+    wait_for_end_of_scheduler(&cluster);
 }
 
 #[test]
@@ -131,6 +140,7 @@ fn continued_job_has_time_to_save() {
     let has_saved = cluster.dir().join("saved").exists();
     sh(&cluster, "touch saved; portwarden stop t");
     assert!(has_saved);
+    wait_for_end_of_scheduler(&cluster);
 }
 
 #[test]
@@ -141,6 +151,7 @@ fn doubled_braces_keep_each_placeholder_as_text() {
     let output = sh(&cluster, &format!("portwarden logs --follow {job}")).stdout();
     let expected = "7 {i} {port} {address} {node_rank} {stop_dir} {cidfile} 127.0.0.1\n";
     assert!(output.contains(expected), "{output}");
+    wait_for_end_of_scheduler(&cluster);
 }
 
 #[test]
@@ -160,4 +171,5 @@ fn output_of_an_old_job_stays_and_an_absent_job_is_an_error() {
     for line in ["logs new", "jobs old new", "jobs new --retry", "submit --after old,new -- true"] {
         sh(&cluster, &format!("portwarden {line}")).refused(3, "new");
     }
+    wait_for_end_of_scheduler(&cluster);
 }
