@@ -408,6 +408,7 @@ mod tests {
         let waiting = make::waiting(portwarden_table::LeaseId(state.revision.0));
         let waiting = portwarden_table::RequestOptions { priority: 1, ..waiting };
         done(&mut state, make::submit(&[make::claim("large", "w").gpus_alone(2)], waiting));
+        done(&mut state, Command::Dispatch);
         assert_eq!(TableStats::of(&state).load, v1::Load { gpus: 2, free_gpus: 0, waiting: 1 });
     }
 
