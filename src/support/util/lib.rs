@@ -1,5 +1,6 @@
-//! Helpers for all modules: blocking work on separate threads, files that are written as a whole, the
-//! text files of users, a standard error that never blocks and shows no secrets, and rate limits.
+//! Helpers for all modules: blocking work on separate threads, files that are written as a whole,
+//! the text files of users, a standard error that never blocks and shows no secrets, and rate
+//! limits.
 
 mod background;
 mod file;

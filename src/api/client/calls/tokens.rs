@@ -4,18 +4,17 @@
 //! A client without a certificate identifies itself with a token, which is a secret text. It sends
 //! the token in the header `authorization: Bearer TOKEN` of each request, and only over TLS.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use portwarden_dialer::reloaded::Reloaded;
 use portwarden_proto::{methods, v1};
+pub use portwarden_util::secret::TOKEN_PREFIX;
+use portwarden_util::secret::redact;
+use portwarden_util::text::{FILE_MAX_BYTES, read_file};
 use tonic::metadata::AsciiMetadataValue;
 
 use crate::{Client, Result};
-
-/// The first characters of an access token, so that people and tools can recognise one.
-pub const TOKEN_PREFIX: &str = "pwt_";
 
 /// A file that contains no usable access token. The message never contains the content of the file.
 #[derive(Debug, thiserror::Error)]
@@ -52,13 +51,14 @@ impl TokenFile {
 ///
 /// Fails if the file cannot be read, or does not contain exactly one word of printable ASCII.
 pub fn read_token(file: &Path) -> Result<String, TokenFileError> {
-    let error = |problem| TokenFileError { file: file.into(), problem };
-    let text = fs::read_to_string(file).map_err(|cause| {
+    let shown = || redact(&file.to_string_lossy()).into_owned().into();
+    let error = |problem| TokenFileError { file: shown(), problem };
+    let text = read_file(file, FILE_MAX_BYTES).map_err(|cause| {
         if file.as_os_str().as_encoded_bytes().starts_with(TOKEN_PREFIX.as_bytes()) {
             let problem = "this is an access token: write it to a file, and pass the path".into();
             return TokenFileError { file: format!("{TOKEN_PREFIX}…").into(), problem };
         }
-        error(format!("cannot be read: {cause}; check the path and its permissions"))
+        error(cause.to_string())
     })?;
     let token = text.trim();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -125,8 +125,8 @@ impl Client {
     }
 
     /// Confirms the tokens and certificates with these names after a recovery or a restore, or with
-    /// `None` all of them. The client needs a new or confirmed credential of an admin, or identifies
-    /// itself as for [`Client::bootstrap_token`].
+    /// `None` all of them. The client needs a new or confirmed credential of an admin, or
+    /// identifies itself as for [`Client::bootstrap_token`].
     ///
     /// # Errors
     ///
@@ -152,6 +152,8 @@ impl Client {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -161,9 +163,11 @@ mod tests {
         assert!(read_token(&file).unwrap_err().to_string().contains("token: cannot be read"));
         let error = read_token(Path::new("pwt_secret")).unwrap_err().to_string();
         assert_eq!(error, "pwt_…: this is an access token: write it to a file, and pass the path");
-        for (text, token) in [("pwt_a", Some("pwt_a")), ("pwt_a\n", Some("pwt_a"))] {
+        let error = read_token(&dir.path().join(format!("pwt_{}", "5e".repeat(32)))).unwrap_err();
+        assert!(error.file.ends_with("pwt_…"), "{error}");
+        for text in ["pwt_a", "pwt_a\n", "\u{feff}pwt_a\r\n", "\r\npwt_a\r\n\r\n"] {
             fs::write(&file, text).unwrap();
-            assert_eq!(read_token(&file).ok().as_deref(), token);
+            assert_eq!(read_token(&file).unwrap(), "pwt_a");
         }
         for text in ["", "\n", "secret\nsecret", "secret secret", "sécret"] {
             fs::write(&file, text).unwrap();
