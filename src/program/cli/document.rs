@@ -6,17 +6,19 @@ use std::io;
 use std::path::Path;
 
 use portwarden_util::text;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
+use serde_saphyr::Error;
 
 use crate::error::usage;
 
 /// More than the largest request that a node accepts.
 const DOCUMENT_MAX_BYTES: u64 = 8 << 20;
-/// Keys, scalars, lists and mappings. An alias counts as all the values of its anchor, so ten lines
-/// of nested aliases can have billions.
+/// Keys, scalars, lists and mappings.
 const DOCUMENT_VALUES_MAX: usize = 1_000_000;
-const DOCUMENT_ALIASES_MAX: usize = 50_000;
+/// The values that aliases repeat; a list or a mapping counts twice. Ten lines of nested aliases
+/// can expand to billions.
+const ALIASED_VALUES_MAX: usize = 200_000;
 const DOCUMENT_DEPTH_MAX: usize = 32;
 const QUOTED_LINE_MAX_BYTES: usize = 200;
 
@@ -33,7 +35,18 @@ pub fn read<T>(file: &str, parse: fn(&str) -> Result<T, String>) -> anyhow::Resu
 /// Parses a list that is the whole document, or stands under `key`. Errors name the line and
 /// column.
 pub fn list_or_key<T: DeserializeOwned>(text: &str, key: &str) -> Result<Vec<T>, String> {
-    match parse(text)? {
+    let document = parse(text)?;
+
+    // An unset variable leaves `memory:` without a value, which would mean the whole GPU. The
+    // `null` of JSON is deliberate.
+    if let Some(path) = find_empty(&document).filter(|path| !path.is_empty())
+        && serde_json::from_str::<IgnoredAny>(text).is_err()
+    {
+        let path = path.trim_start_matches('.');
+        return Err(format!("{path}: the value is empty; give one, or leave the key out"));
+    }
+
+    match document {
         Value::Array(_) => parse(text),
         Value::Object(keys) if keys.keys().eq([key]) => parse(text)
             .map(|lists: BTreeMap<String, Vec<T>>| lists.into_values().flatten().collect()),
@@ -46,34 +59,49 @@ fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
         budget: serde_saphyr::budget! {
             max_nodes: DOCUMENT_VALUES_MAX,
             max_events: 3 * DOCUMENT_VALUES_MAX,
-            max_aliases: DOCUMENT_ALIASES_MAX,
+            max_aliases: ALIASED_VALUES_MAX,
             max_depth: DOCUMENT_DEPTH_MAX,
             // All workers of a fleet may share one anchor.
             enforce_alias_anchor_ratio: false,
         },
         alias_limits: serde_saphyr::alias_limits! {
-            max_total_replayed_events: 3 * DOCUMENT_VALUES_MAX,
+            max_total_replayed_events: ALIASED_VALUES_MAX,
         },
         // Otherwise the label `gpu: yes` would be a boolean.
         strict_booleans: true,
     };
-    serde_saphyr::from_str_with_options(text, options).map_err(|error| {
-        let why = error.without_snippet();
-        if error.budget_breach().is_none() {
-            // The library names neither the field nor its value.
-            let line = error
-                .location()
-                .and_then(|at| text.lines().nth((at.line() as usize).checked_sub(1)?));
-            return match line.filter(|line| line.len() <= QUOTED_LINE_MAX_BYTES) {
-                Some(line) => format!("{why}: `{}`", line.trim()),
-                None => why.to_string(),
-            };
+    serde_saphyr::from_str_with_options(text, options).map_err(|error| describe(&error, text))
+}
+
+fn describe(error: &Error, text: &str) -> String {
+    let line = error.location().map_or(0, |at| at.line() as usize);
+    if let Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. } = error.original_error() {
+        return format!(
+            "exceeds a limit in line {line}: a file can have {DOCUMENT_VALUES_MAX} values, \
+             {ALIASED_VALUES_MAX} of them through aliases, and a depth of {DOCUMENT_DEPTH_MAX}"
+        );
+    }
+
+    // The library names neither the field nor its value.
+    let quoted = line.checked_sub(1).and_then(|at| text.lines().nth(at));
+    match quoted.filter(|line| line.len() <= QUOTED_LINE_MAX_BYTES) {
+        Some(line) => format!("{}: `{}`", error.without_snippet(), line.trim()),
+        None => error.without_snippet().to_string(),
+    }
+}
+
+/// Returns the path of the first key without a value, such as `[0].gpus.memory`.
+fn find_empty(value: &Value) -> Option<String> {
+    match value {
+        Value::Null => Some(String::new()),
+        Value::Array(items) => {
+            (0..).zip(items).find_map(|(at, item)| Some(format!("[{at}]{}", find_empty(item)?)))
         }
-        format!(
-            "exceeds a limit: a file can have {DOCUMENT_VALUES_MAX} values once its aliases are \
-             expanded, {DOCUMENT_ALIASES_MAX} aliases, and a depth of {DOCUMENT_DEPTH_MAX}; {why}"
-        )
-    })
+        Value::Object(keys) => {
+            keys.iter().find_map(|(key, value)| Some(format!(".{key}{}", find_empty(value)?)))
+        }
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -96,6 +124,13 @@ mod tests {
     }
 
     #[test]
+    fn key_without_a_value_is_refused() {
+        let error = list_or_key::<Value>("key:\n- gpus:\n    memory:\n", "key").unwrap_err();
+        assert!(error.starts_with("key[0].gpus.memory: the value is empty"), "{error}");
+        list_or_key::<Value>(r#"[{"lease": null}]"#, "key").unwrap();
+    }
+
+    #[test]
     fn aliases_and_depth_are_limited() {
         let shared = format!("- &a x\n{}", "- *a\n".repeat(1000));
         assert_eq!(list_or_key::<String>(&shared, "key").unwrap().len(), 1001);
@@ -107,7 +142,10 @@ mod tests {
         }
         for text in [wide, nested, "[".repeat(100) + &"]".repeat(100)] {
             let error = list_or_key::<String>(&text, "key").unwrap_err();
-            assert!(error.starts_with("exceeds a limit: a file can have 1000000"), "{error}");
+            assert!(
+                error.ends_with("200000 of them through aliases, and a depth of 32"),
+                "{error}"
+            );
         }
     }
 }

@@ -32,7 +32,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// reloads.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 const TEMPLATE_MAX_BYTES: u64 = 64 << 10;
-/// The compiler recurses once for each operator of an expression, which can be a single byte. The
+/// The time to compile an expression grows with the square of its length.
+const TAG_MAX_BYTES: usize = 4 << 10;
+/// The compiler recurses once for each `elif` and each operator, which can be a single byte. The
 /// kernel only provides the pages of a stack that are used.
 const STACK_BYTES_PER_BYTE: usize = 8 << 10;
 /// Instructions of one rendering. A loop needs about 20 for each instance.
@@ -53,6 +55,11 @@ impl Template {
         let name = from.display().to_string();
         let source = text::read_file(from, TEMPLATE_MAX_BYTES)
             .map_err(|error| usage(format!("--template: {name} {error}")))?;
+        if longest_tag(&source) > TAG_MAX_BYTES {
+            return Err(usage(format!(
+                "--template: {name} has a tag longer than the limit of {TAG_MAX_BYTES} bytes"
+            )));
+        }
         if is_same_file(from, &to) {
             let to = to.display();
             return Err(usage(format!("--to: {to} is the template itself; name another file")));
@@ -142,6 +149,13 @@ impl Template {
     }
 }
 
+/// Returns the length of the longest `{{ … }}` or `{% … %}`.
+fn longest_tag(source: &str) -> usize {
+    let parts = source.split_inclusive("}}").flat_map(|part| part.split_inclusive("%}"));
+    let tags = parts.flat_map(|part| ["{{", "{%"].map(|open| Some(part.len() - part.find(open)?)));
+    tags.flatten().max().unwrap_or(0)
+}
+
 fn is_same_file(a: &Path, b: &Path) -> bool {
     let id = |file| fs::metadata(file).ok().map(|found| (found.dev(), found.ino()));
     id(a).is_some_and(|a| id(b) == Some(a))
@@ -197,13 +211,16 @@ mod tests {
     #[test]
     fn template_beyond_a_limit_is_refused() {
         let sum = |additions| format!("{{{{ 0{} }}}}", "+1".repeat(additions));
-        assert_eq!(rendered(&sum(32_000)).unwrap(), "32000");
+        assert_eq!(rendered(&sum(2_000)).unwrap(), "2000");
+        let branches = format!("{{%if 0%}}{}{{%endif%}}", "{%elif 0%}".repeat(6_500));
+        assert_eq!(rendered(&branches).unwrap(), "");
 
         let repeated = |body: &str| {
             let each = "{% for _ in range(99999) %}";
             format!("{each}{each}{body}{{% endfor %}}{{% endfor %}}")
         };
         for (source, limit) in [
+            (sum(30_000), "the limit of 4096 bytes"),
             (sum(200_000), "the limit of 65536 bytes"),
             (repeated(""), "more than 10000000 steps"),
             (repeated(&"x".repeat(1000)), "the limit of 16777216 bytes"),
