@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use itertools::Itertools as _;
 use portwarden_proto::v1;
 
-use super::{Cleared, SpecFlags};
+use super::flags::{Cleared, SpecFlags};
 use crate::error::{CONFLICT, with_hint};
 use crate::output;
 
