@@ -1230,7 +1230,7 @@ async fn new_token_is_written_to_a_private_file() {
         ("list".into(), 0),
         ("list -o json".into(), 0),
         ("revoke t".into(), 0),
-        ("revoke t".into(), 0),
+        ("revoke t".into(), 3),
         ("bootstrap --data-dir /nonexistent".into(), 2),
     ] {
         // The flags can also stand on both sides of the subcommand.

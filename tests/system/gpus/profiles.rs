@@ -46,9 +46,12 @@ const fn second_works(profile: &'static str, reason: &'static str) -> Expected {
 
 const MACHINES: [Expected; 14] = [
     works("a10g-xorg", ("22GiB", "23GiB"), "GPU 0: ok: NVIDIA A10G"),
-    works("rtx-3080-desktop", ("8GiB", "9GiB"), "a desktop uses 1.1 GiB"),
+    works("rtx-3080-desktop", ("8GiB", "9GiB"), "a desktop uses 1128 MiB"),
     works("rtx-4080-compositor", ("15GiB", "15.5GiB"), "drives a display"),
-    Expected { gpu: Some(16), ..works("h200-mig", ("34GiB", "36GiB"), "MIG 2c.3g.71gb, 34.9 GiB") },
+    Expected {
+        gpu: Some(16),
+        ..works("h200-mig", ("34GiB", "36GiB"), "MIG 2c.3g.71gb, 35712 MiB")
+    },
     works("gb200-numa", ("184GiB", "185GiB"), "GPU 0: ok"),
     works("gb10-unified", ("256MiB", "8TiB"), "of the host's memory"),
     works("driver-470", ("15GiB", "16GiB"), "a desktop uses 22"),

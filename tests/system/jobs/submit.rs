@@ -404,7 +404,7 @@ fn bare_name_never_changes_or_resolves_that_of_another_user() {
     machine.cli("alice", "resolve bob/train").ok();
     assert_eq!(machine.cli("alice", "get train -o json").ok()["name"], "bob/train");
     machine.sh("root", "portwarden submit train --gpus 1 -- true && portwarden logs train -f").ok();
-    machine.cli("root", "stop train").refused(0, "type the full name: bob/train");
+    machine.cli("root", "stop train").refused(3, "type the full name: bob/train");
     run.assert_running();
     machine.cli("root", "stop bob/train").ok();
     assert_eq!(

@@ -32,7 +32,7 @@ fn up_run_and_down_need_no_further_flags() {
     // The programs continue while portwarden is down, and keep their allocations.
     host.cli(&["down"]).ok();
     assert_eq!(up.ended(), 0, "{}", up.stderr());
-    assert!(host.cli(&["down"]).stdout().contains("does not run"));
+    host.cli(&["down"]).refused(3, "does not run");
     let mut up = host.up();
     let tokens = |list: &Value| {
         let held = list.as_array().expect("an array").iter();
