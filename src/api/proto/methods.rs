@@ -62,8 +62,8 @@ impl MethodInfo {
     }
 
     /// Returns false if no request of this method needs the header
-    /// [`SEEN_HEADER`](crate::SEEN_HEADER). The frequent writes are left out, because they have a uid
-    /// or a token instead.
+    /// [`SEEN_HEADER`](crate::SEEN_HEADER). The frequent writes are left out, because they have a
+    /// uid or a token instead.
     pub fn takes_guard(self) -> bool {
         let frequent = [ALLOCATE.info.path, ENSURE.info.path, RELEASE.info.path, BATCH.info.path];
         self.writes() && !frequent.contains(&self.path)

@@ -106,7 +106,6 @@ pub use command::arguments::{
     Actor, Checkpoint, InstanceReport, ReclaimReason, ReleaseFacts, Releaser, StopKind, Succession,
     SuspectGpu,
 };
-pub use command::guard::Guard;
 pub use command::outcome::{Applied, Event, Events, Granted, Outcome};
 pub use command::properties::{Growth, Lane, Properties, Target};
 pub use command::refusal::{Denial, Refusal};
@@ -134,7 +133,6 @@ pub use state::port_pool::{PastPortState, Pool, PoolRecord, PortUnavailable, Qua
 pub use state::port_states::Kept;
 pub use state::queue::scans::Scan;
 pub use state::servers::{RECONCILED_LABEL, SERVICE_LABEL};
-pub use state::unconfirmed::Credential;
 pub use state::worker::{Gpu, HeldAmounts, Worker, WorkerPhase};
 #[cfg(any(test, feature = "testing"))]
 pub use testing::{lab, make, promises};
@@ -156,6 +154,7 @@ pub use values::extensions::{
 };
 pub use values::gpu_filter::{GpuFilter, GpuKind};
 pub use values::gpu_links::{GpuLinks, Link};
+pub use values::guard::Guard;
 pub use values::holder::{Holder, HolderTraits, Runner, SubmittedJob};
 pub use values::horizon::Horizon;
 pub use values::invalid::{Invalid, check_count, check_text};
@@ -179,6 +178,7 @@ pub use values::run_times::RunTimes;
 pub use values::selector::{Selector, Term, Values};
 pub use values::sizing::Sizing;
 pub use values::status::AllocationStatus;
+pub use values::unconfirmed::Credential;
 pub use values::vacancy::Vacancy;
 pub use values::worker_spec::{
     GPU_OVERHEAD_BYTES, GpuShare, GpuSpec, RangeSpec, Specs, WorkerIdentity, WorkerPatch,

@@ -1,9 +1,9 @@
 //! Keeps the ports of a program whose holder has released them before it could open them.
 //!
 //! For example, a scheduler gives up on a server that is still loading, and releases its port
-//! without waiting for its end. The port is closed, so the leader would soon grant it again. But the
-//! server's variables show the grant, so the agent reports the port as in use until that process
-//! has ended.
+//! without waiting for its end. The port is closed, so the leader would soon grant it again. But
+//! the server's variables show the grant, so the agent reports the port as in use until that
+//! process has ended.
 
 use std::collections::BTreeMap;
 use std::io;

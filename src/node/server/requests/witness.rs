@@ -1,7 +1,8 @@
 //! Confirms a read in one round trip, in a cluster of up to three voters (decision 44).
 //!
-//! The leader and any other voter are a quorum there. So if that voter, the *witness*, still has the
-//! leader's vote after a read has arrived, no later leader has acknowledged a write before the read.
+//! The leader and any other voter are a quorum there. So if that voter, the *witness*, still has
+//! the leader's vote after a read has arrived, no later leader has acknowledged a write before the
+//! read.
 //!
 //! ```text
 //! a read arrives at n2   n2 has the vote (term 5, n1), and sends it with its request for an index
@@ -44,8 +45,8 @@ pub(crate) async fn index_for(replica: &Replica, witness: &peer::Witness) -> Opt
     Leadership::of(replica).await?.confirm(witness)
 }
 
-/// Returns the read index for the reads that have arrived at this node, once a witness has confirmed
-/// that it leads.
+/// Returns the read index for the reads that have arrived at this node, once a witness has
+/// confirmed that it leads.
 pub(crate) async fn ask_witnesses(replica: &Replica, deadline: Deadline) -> Option<u64> {
     let leadership = Leadership::of(replica).await?;
     let ask = async |voter| {

@@ -1,34 +1,13 @@
-//! The guard of a command that sets a value. `state/recent_settings.rs` has its rules.
+//! The commands that set a value, and their guards. `state/recent_settings.rs` has the rules.
 
 use bincode::de::BorrowDecoder;
 use bincode::de::read::Reader as _;
 use bincode::error::DecodeError;
 use bincode::{BorrowDecode, Encode};
-use sha2::{Digest as _, Sha256};
 
 use super::Command;
+use crate::values::guard::{Guard, Subject};
 use crate::values::names::Revision;
-
-/// The facts with which the table recognises a late copy of a setting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
-pub struct Guard {
-    /// All attempts of one call have the same id.
-    pub call: u64,
-    /// The last number of a setting that the client had received when it sent the attempt.
-    pub seen: u64,
-}
-
-impl Guard {
-    /// `request_id` is the text that the client has chosen for its call.
-    pub fn new(request_id: &str, seen: u64) -> Guard {
-        Guard { call: fingerprint(&[request_id]), seen }
-    }
-}
-
-/// The fingerprint of the object that a setting changes. If two objects have the same one, a client
-/// needs one more attempt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
-pub struct Subject(u64);
 
 /// The command inside a [`Command::Guarded`].
 #[derive(Debug, Clone, PartialEq, Eq, Encode)]
@@ -80,7 +59,7 @@ impl Command {
             Command::SetSizing { .. } => ["sizing", ""],
             _ => return None,
         };
-        Some(Subject(fingerprint(&parts)))
+        Some(Subject::of(parts))
     }
 
     /// Wraps a command that has a [`Command::subject`].
@@ -95,10 +74,4 @@ impl Command {
             plain => plain,
         }
     }
-}
-
-/// Snapshots contain the results, so this function must never change.
-fn fingerprint(parts: &[&str]) -> u64 {
-    let [a, b, c, d, e, f, g, h, ..]: [u8; 32] = Sha256::digest(parts.join("\0")).into();
-    u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }

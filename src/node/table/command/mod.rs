@@ -21,11 +21,12 @@ use strum::{IntoStaticStr, VariantNames};
 use self::arguments::{
     Actor, Checkpoint, ReclaimReason, ReleaseFacts, StopKind, Succession, SuspectGpu,
 };
-use self::guard::{Guard, Setting};
+use self::guard::Setting;
 use crate::state::access_tokens::TokenHash;
 use crate::state::certificates::CertificateRecord;
 use crate::state::worker::WorkerPhase;
 use crate::values::claim::{Claim, ClaimList};
+use crate::values::guard::Guard;
 use crate::values::holder::Runner;
 use crate::values::liveness::Liveness;
 use crate::values::names::{

@@ -26,11 +26,11 @@ use crate::command::refusal::Refusal;
 use crate::limits::{ACCESS_TOKENS_MAX, CERTIFICATES_MAX};
 use crate::state::State;
 use crate::state::access_tokens::{AccessToken, TokenHash};
-use crate::state::unconfirmed::{Credential, Unconfirmed};
 use crate::values::allocation::Lease;
 use crate::values::claim::{Claim, Placement};
 use crate::values::names::{InstanceName, LeaseId, Millis, WorkerName};
 use crate::values::request::Request;
+use crate::values::unconfirmed::{Credential, Unconfirmed};
 
 /// Refuses a target that is outside the scope of the caller.
 pub(crate) fn check_access(

@@ -4,10 +4,10 @@ use portwarden_planted::{self as planted, Bug};
 
 use super::change::Change;
 use crate::command::Command;
-use crate::command::guard::Guard;
 use crate::command::outcome::Outcome;
 use crate::command::refusal::Refusal;
 use crate::state::recent_settings::Novelty;
+use crate::values::guard::Guard;
 
 impl Change<'_> {
     pub(crate) fn run_guarded(

@@ -134,7 +134,8 @@ impl Change<'_> {
             return Ok(true);
         }
 
-        // The program has no handle. The cause tells the leader that a port in use is no sign of it.
+        // The program has no handle. The cause tells the leader that a port in use is no sign of
+        // it.
         let needs_evidence = self.state.feature_level >= GUARDS_LEVEL
             && report == InstanceReport::Unstated
             && self.outlasts_release(held, InstanceReport::MayRun)?;

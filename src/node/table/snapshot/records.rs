@@ -21,7 +21,6 @@ use crate::state::demand::Demand;
 use crate::state::fence::Fingerprint;
 use crate::state::port_pool::{PastPortState, Pool, PoolRecord, Quarantine};
 use crate::state::recent_settings::{RecentSettings, SettingRecord};
-use crate::state::unconfirmed::Unconfirmed;
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::{Allocation, Lease, Tombstone};
 use crate::values::clock::Clock;
@@ -31,6 +30,7 @@ use crate::values::names::{InstanceName, LabelKey, LeaseId, Millis, Revision, Wo
 use crate::values::predecessor::Predecessor;
 use crate::values::run_times::RunTimes;
 use crate::values::sizing::Sizing;
+use crate::values::unconfirmed::Unconfirmed;
 use crate::values::vacancy::Vacancy;
 use crate::values::worker_spec::WorkerSpec;
 

@@ -29,7 +29,7 @@ pub(crate) mod recent_settings;
 pub(crate) mod servers;
 mod shared_ports;
 mod teams;
-pub(crate) mod unconfirmed;
+mod unconfirmed;
 mod vacancies;
 pub(crate) mod worker;
 
@@ -49,7 +49,6 @@ use self::indexes::Indexes;
 use self::queue::Queue;
 use self::quotas::Quotas;
 use self::recent_settings::RecentSettings;
-use self::unconfirmed::Unconfirmed;
 use self::worker::Worker;
 use crate::levels::FEATURE_LEVEL;
 use crate::limits::TOMBSTONES_MAX;
@@ -63,6 +62,7 @@ use crate::values::owner::Owner;
 use crate::values::predecessor::Predecessor;
 use crate::values::request::Request;
 use crate::values::sizing::Sizing;
+use crate::values::unconfirmed::Unconfirmed;
 use crate::values::vacancy::{OwnedSlot, Vacancy};
 use crate::values::worker_spec::{RangeSpec, Specs, WorkerSpec};
 

@@ -2,8 +2,9 @@
 //!
 //! # Example
 //!
-//! The table numbers the guarded settings. Each request has a [`Guard`] with the id of its call, and
-//! the last number that its client has received. The network delays the first attempt of call A:
+//! The table numbers the guarded settings. Each request has a [`Guard`] with the id of its call,
+//! and the last number that its client has received. The network delays the first attempt of call
+//! A:
 //!
 //! ```text
 //! call  seen  setting     result
@@ -27,8 +28,8 @@
 use bincode::{BorrowDecode, Encode};
 use imbl::Vector;
 
-use crate::command::guard::{Guard, Subject};
 use crate::limits::RECENT_SETTINGS_MAX;
+use crate::values::guard::{Guard, Subject};
 
 /// One guarded setting that the table has applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
