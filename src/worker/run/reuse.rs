@@ -19,6 +19,7 @@ use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::v1::gpu_request::Share;
 use portwarden_proto::v1::port_request::Ports;
 use portwarden_proto::{PRIVATE_LABEL, v1};
+use portwarden_table::GpuFilter;
 use tonic::Code;
 use tracing::warn;
 
@@ -72,6 +73,7 @@ pub async fn find_hold(
         || !has_gpus(&held.gpus, gpus.as_ref())
         || held.cpus < *cpus
         || held.memory_bytes < *memory_bytes
+        || !has_kind_of_gpus(client, &held, gpus.clone().unwrap_or_default()).await?
     {
         return Err(RunError::Held(format!(
             "{name} is a hold with other resources (worker {}: {}); request the same, or end it \
@@ -126,6 +128,23 @@ fn has_gpus(held: &[v1::Gpu], request: Option<&v1::GpuRequest>) -> bool {
         && request.indexes.iter().all(|index| held.iter().any(|gpu| gpu.index == *index))
 }
 
+/// Whether the GPUs have the requested model and size, which only their worker records.
+async fn has_kind_of_gpus(
+    client: &Client,
+    held: &v1::Allocation,
+    v1::GpuRequest { models, min_memory_bytes, .. }: v1::GpuRequest,
+) -> Result<bool, RunError> {
+    let filter = GpuFilter { models, min_memory_bytes, linked: false };
+    if !filter.names_kinds() {
+        return Ok(true);
+    }
+
+    let worker = client.worker_get(&held.worker, None).await?.worker.unwrap_or_default();
+    let is_held = |gpu: &&v1::GpuSpec| held.gpus.iter().any(|own| own.index == gpu.index);
+    let gpus = worker.spec.unwrap_or_default().gpus;
+    Ok(gpus.iter().filter(is_held).all(|gpu| filter.accepts(&gpu.model, gpu.memory_bytes)))
+}
+
 /// Warns of the settings that only a new grant would have.
 pub fn warn_of_ignored(spec: &GrantSpec, held: &v1::Allocation) {
     let gpus = spec.claim.gpus.clone().unwrap_or_default();
@@ -143,8 +162,6 @@ pub fn warn_of_ignored(spec: &GrantSpec, held: &v1::Allocation) {
         ("--priority", ![0, held.priority].contains(&spec.priority)),
         ("--preemptible", spec.preemptible && !held.preemptible),
         ("--label", lacks_label),
-        ("--gpu-model", !gpus.models.is_empty()),
-        ("--gpu-min-memory", gpus.min_memory_bytes > 0),
         ("--gpu-linked", gpus.linked),
     ] {
         if is_ignored {

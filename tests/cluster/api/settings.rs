@@ -22,6 +22,26 @@ fn concurrent_changes_of_different_limits_all_stay() {
 }
 
 #[test]
+fn concurrent_changes_of_different_labels_all_stay() {
+    let cluster = Cluster::start(1);
+    cluster.worker("w", 40_063);
+    let keys = ["rack", "row", "team", "zone"];
+    for round in 1..=5 {
+        std::thread::scope(|scope| {
+            for key in keys {
+                let line = format!("worker apply w --label {key}={round} --timeout 60s");
+                let cluster = &cluster;
+                scope.spawn(move || cluster.line(&line).ok());
+            }
+        });
+
+        let worker = cluster.line("worker get w -o json").ok();
+        let labels = keys.map(|key| &worker["spec"]["labels"][key]);
+        assert_eq!(labels, [&json!(round.to_string()); 4], "{worker}");
+    }
+}
+
+#[test]
 fn removal_of_an_absent_quota_or_team_fails() {
     let cluster = Cluster::start(1);
     cluster.line("quota set unix:ann --gpus 1").ok();

@@ -48,6 +48,7 @@ fn default_tables_fit_into_100_columns_and_keep_names_whole() {
     assert!(granted.contains(&format!("{WORKER}  http=40050,metrics=40051")), "{granted}");
     assert!(show("list").contains("http=40050,metrics=40051"));
     show(&format!("release {long} --force --reason done"));
+    assert!(show("status").contains("free GPUs:    3 of 8\n"));
     let _waiter = Spawned::cli(&cluster, &["allocate", WAITING, "--gpus", "7", "--wait", "3d"]);
     wait_for("the waiting request", || show("queue").contains(WAITING).then_some(()));
 
@@ -68,7 +69,8 @@ fn default_tables_fit_into_100_columns_and_keep_names_whole() {
         ("quota list", "@computer-vision-research"),
         ("lease list", "1d"),
         ("member list", "leader"),
-        ("status", "free GPUs:    3 of 8\nallocations:  1\nwaiting:      1\n"),
+        // The other three GPUs are reserved for the waiting request.
+        ("status", "free GPUs:    0 of 8\nallocations:  1\nwaiting:      1\n"),
         (&format!("worker drain {WORKER}"), SERVER),
         // A draining worker grants nothing.
         ("status", "free GPUs:    0 of 8\n"),

@@ -117,7 +117,10 @@ fn hold_waits_prints_its_variables_and_ends_once_it_is_unused() {
     let held = cluster.line("hold --name ide --worker w --gpus 1 -o json").ok();
     let shown = ["phase", "program", "lease", "time_ms"].map(|field| &held[field]);
     assert_eq!(json!(shown), json!(["BOUND", "hold", null, 3_600_000]));
-    cluster.line("hold --name ide --worker w --gpus 2").refused(4, "a hold with other resources");
+    for other in ["--gpus 2", "--gpus 1 --gpu-model H100", "--gpus 1 --gpu-min-memory 80GiB"] {
+        let line = format!("hold --name ide --worker w {other}");
+        cluster.line(&line).refused(4, "a hold with other resources");
+    }
 
     cluster.line("update ide --time 1s").ok();
     assert_eq!(run_on_gpu(&cluster, "next", "true").ended(), 0);

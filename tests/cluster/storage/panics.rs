@@ -65,6 +65,8 @@ fn recover_stops_before_an_entry_that_panics_only_on_request() {
     // The new cluster has the earlier allocation, and no part of the entry.
     start(&mut cluster);
     call(&cluster, "get before").ok();
+    let confirm = format!("recover --confirm alice --data-dir {}", cluster.data_dir(0).display());
+    call(&cluster, &confirm).ok();
     call(&cluster, "worker verify w").ok();
     let after = call(&cluster, "allocate after --worker w --ports 1 -o json").ok();
     assert_eq!(after["ports"][0]["number"], 40_001);

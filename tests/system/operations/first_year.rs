@@ -167,7 +167,8 @@ fn worker_is_reinstalled_and_all_machines_join_again_after_a_recovery() {
     run(&machines[0], RECOVER);
     run(&machines[3], LEAVE);
 
-    // The scheduler continues with its token, and the join tokens are gone.
+    // The scheduler continues with its token once that is confirmed, and the join tokens are gone.
+    run(&machines[0], "portwarden recover --confirm fleet");
     follow(&mut machines, &scheduler[1..2]);
     assert_eq!(machines[0].count("token list"), 1);
     machines[0].wait_for_status("root", "worker gpu4 is UNVERIFIED, and its agent does not report");

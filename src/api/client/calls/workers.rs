@@ -2,9 +2,9 @@
 
 use portwarden_proto::{methods, v1};
 
-use crate::{Client, Listing, Result};
 #[cfg(doc)]
-use crate::{ClientError, Reason};
+use crate::Reason;
+use crate::{Client, ClientError, Listing, Result};
 
 impl Client {
     /// Registers a worker, or replaces the specification of an existing one.
@@ -38,6 +38,26 @@ impl Client {
     ) -> Result<v1::WorkerResponse> {
         let request = v1::UpdateRequest { name: name.into(), spec: Some(spec), fields };
         self.call(methods::WORKER_UPDATE, request).await
+    }
+
+    /// Like [`Client::worker_update`], for fields whose new values depend on the old ones. `change`
+    /// gets the current specification, and runs again if another call has changed that meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// An error of `change`, or of [`Client::worker_update`].
+    pub async fn worker_change<E: From<ClientError>>(
+        &self,
+        name: &str,
+        fields: &[String],
+        change: impl AsyncFn(v1::WorkerSpec) -> std::result::Result<v1::WorkerSpec, E>,
+    ) -> std::result::Result<v1::WorkerResponse, E> {
+        self.modify(methods::WORKER_UPDATE, async |client| {
+            let old = client.worker_get(name, None).await?.worker.unwrap_or_default();
+            let spec = Some(change(old.spec.unwrap_or_default()).await?);
+            Ok(v1::UpdateRequest { name: name.into(), spec, fields: fields.to_vec() })
+        })
+        .await
     }
 
     /// Sets whether new allocations may be placed on a worker. Existing allocations are not

@@ -122,11 +122,14 @@ impl Client {
 
     /// Like [`Client::call`], for a setting whose new value depends on its old one. `build` reads
     /// the old value, and runs again if another call has replaced that meanwhile.
-    pub(crate) async fn modify<Req: Message, Res: Message + Default + 'static>(
+    pub(crate) async fn modify<Req: Message, Res: Message + Default + 'static, E>(
         &self,
         method: Method<Req, Res>,
-        build: impl AsyncFn(Client) -> Result<Req>,
-    ) -> Result<Res> {
+        build: impl AsyncFn(Client) -> std::result::Result<Req, E>,
+    ) -> std::result::Result<Res, E>
+    where
+        E: From<ClientError>,
+    {
         let deadline = Instant::now() + self.timeout;
         let mut request_id = self.new_request_id(method.info);
         loop {
@@ -134,7 +137,7 @@ impl Client {
             let result =
                 self.attempt_all(method.info, &request, request_id, &mut None, deadline).await;
             if !self.renew_guard(&result, &mut request_id) {
-                return decode(method.info, result?);
+                return Ok(decode(method.info, result?)?);
             }
         }
     }

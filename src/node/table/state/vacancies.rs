@@ -210,12 +210,6 @@ impl State {
             && (restart.owner != vacancy.ended.owner || self.can_continue(restart, &vacancy.ended))
     }
 
-    /// Whether a part of the GPU is kept for a restart.
-    pub fn has_vacancy_on(&self, worker: &WorkerName, gpu: u32) -> bool {
-        let mut kept = self.vacancies_on(worker).flat_map(|vacancy| vacancy.ended.gpus.iter());
-        kept.any(|held| held.index == gpu)
-    }
-
     /// The vacancies that this version of a worker cannot provide. If it has room for only some,
     /// those of the highest priority stay.
     pub(crate) fn displaced_vacancies(&self, worker: &Worker) -> Vec<Arc<Vacancy>> {

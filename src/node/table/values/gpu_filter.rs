@@ -55,11 +55,12 @@ impl GpuFilter {
     }
 
     /// Whether the filter names a model or a size.
-    pub(crate) fn names_kinds(&self) -> bool {
+    pub fn names_kinds(&self) -> bool {
         !self.models.is_empty() || self.min_memory_bytes > 0
     }
 
-    pub(crate) fn accepts(&self, model: &str, memory_bytes: u64) -> bool {
+    /// Whether a GPU of this model and size meets the conditions on a single GPU.
+    pub fn accepts(&self, model: &str, memory_bytes: u64) -> bool {
         memory_bytes >= self.min_memory_bytes && (self.models.is_empty() || self.names(model))
     }
 

@@ -33,7 +33,7 @@ Examples:
   portwarden recover --from ./n2 --data-dir ./n1 --id 1 \\
     --initial-cluster 1=10.0.0.2:7701
 
-  # Once the new cluster runs: the token `ci` was not revoked in the old one
+  # Once the new cluster runs: the access token `ci` was never revoked
   portwarden recover --confirm ci
 
 Use this only if the quorum is lost permanently, and there is no newer
@@ -46,9 +46,9 @@ acknowledged. Access tokens stay, except for join tokens. Everything else is as
 after `portwarden snapshot restore`: the cluster has a new id, every worker is
 UNVERIFIED, and old fencing tokens are refused.
 
-A revocation may be among the lost changes. So a client with a token or a
-certificate can only keep and end its allocations, until you confirm it. Under
-`serve`, pass the --data-dir, --endpoints and --ca of one node for that.
+A revocation may be among the lost changes. So a client with an access token
+or a certificate can only keep and end its allocations, until you confirm it.
+Under `serve`, pass the --data-dir, --endpoints and --ca of one node for that.
 
 The other nodes must stay off until you have moved their data away. Then let
 them join again. Clients that have used the new cluster refuse the old one, but
@@ -94,7 +94,7 @@ pub struct Args {
 #[derive(Debug, clap::Args)]
 #[group(multiple = false, conflicts_with_all = ["from", "force", "stop_before_panic", "inspect"])]
 struct Confirmation {
-    /// Afterwards, or after a restore: confirm these tokens and certificates of clients
+    /// Afterwards, or after a restore: confirm these access tokens and client certificates
     #[arg(long, value_name = "NAME", num_args = 1..)]
     confirm: Option<Vec<String>>,
     /// Confirm all of them
@@ -175,7 +175,7 @@ async fn confirm(
     let format = globals.output;
     let text = match &names {
         Some(names) => format!("confirmed {}", names.join(", ")),
-        None => "confirmed all tokens and certificates".into(),
+        None => "confirmed all access tokens and certificates".into(),
     };
 
     let response = match data_dir.filter(|dir| !is_of_up(dir)) {

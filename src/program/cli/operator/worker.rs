@@ -292,10 +292,12 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             if fields.is_empty() {
                 return Err(usage("nothing to change: pass a flag such as --label or --range"));
             }
-            let old = client.worker_get(&name, None).await?.worker.unwrap_or_default();
-            let spec = merge::onto(old.spec.unwrap_or_default(), spec, &cleared)?;
-            aliases::check_update(&client, &name, &spec, &fields).await?;
-            client.worker_update(&name, spec, fields).await
+            let change = async |old| {
+                let spec = merge::onto(old, spec.clone(), &cleared)?;
+                aliases::check_update(&client, &name, &spec, &fields).await?;
+                anyhow::Ok(spec)
+            };
+            Ok(client.worker_change(&name, &fields, change).await?)
         }
         Args::Apply(Apply { file, .. }) => {
             return apply_file(&client, &file.unwrap_or_default(), globals.output).await;

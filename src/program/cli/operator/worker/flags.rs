@@ -8,7 +8,7 @@ use portwarden_table::limits;
 use crate::parse;
 
 // The flags that describe a worker, for `worker register`, `worker apply` and `agent`.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 #[command(mut_args(parse::with_negative_numbers))]
 pub(crate) struct SpecFlags {
     /// Host name or IP address of the worker
