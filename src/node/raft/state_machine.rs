@@ -499,7 +499,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 /// Returns a copy of the command with the id of this process in it, if [`Bug::DependsOnProcess`]
 /// applies to it.
 fn with_process_id(command: &Command) -> Option<Command> {
-    let mut command = planted::is(Bug::DependsOnProcess).then(|| command.clone())?;
+    let mut command = planted::is(Bug::DependsOnProcess).then(|| command.unguarded().clone())?;
     let Command::Quarantine { reason, .. } = &mut command else { return None };
     reason.push_str(&std::process::id().to_string());
     Some(command)
