@@ -687,8 +687,9 @@ impl Listing for List {
                 page.fill(on.map(|a| (a.name(), shown(a))))
             }
             None => {
-                let named = view.allocations_named(&filter.claims.prefix, after.as_ref());
-                page.fill(named.map(|a| (a.name(), shown(a))))
+                let Filter { selector, prefix, .. } = &filter.claims;
+                let candidates = view.candidates_for(selector, prefix, after.as_ref());
+                page.fill(candidates.map(|a| (a.name(), shown(a))))
             }
         };
         Ok(v1::ListResponse { allocations, next_page_token, revision: view.revision.0 })

@@ -12,7 +12,7 @@ use crate::errors;
 pub(crate) struct Filter {
     pub worker: Option<WorkerName>,
     /// Matches the labels of the allocation.
-    selector: Selector,
+    pub selector: Selector,
     pub prefix: String,
     /// A watch also receives the ticks of the cluster clock.
     pub ticks: bool,

@@ -9,6 +9,7 @@ use smol_str::SmolStr;
 use super::accounts::{AccountCounts, Cap};
 use super::addresses::{self, Site, comparable};
 use super::free_index::FreeIndex;
+use super::label_index::LabelIndex;
 use super::servers::{ReconciledServers, ServerCounts};
 use super::worker::{Worker, WorkerPhase, same_spec};
 use crate::values::allocation::{Allocation, Lease};
@@ -66,6 +67,7 @@ pub(crate) struct Indexes {
     /// Counts the vacancies, and the allocations that were not asked to end.
     pub servers: ServerCounts,
     pub reconciled: ReconciledServers,
+    pub labels: LabelIndex,
     /// The vacancies on each worker that has any.
     pub vacancies_on: OrdMap<WorkerName, OrdSet<OwnedSlot>>,
     /// The vacancies by each of their [names](Vacancy::names).
@@ -130,6 +132,7 @@ impl Indexes {
         update_by_slot(&mut self.out_of_contact, Allocation::is_out_of_contact);
 
         self.reconciled.replace(old, new);
+        self.labels.replace(old, new);
 
         let Some(held) = new.or(old) else { return };
         let [was_server, is_server] = [old, new].map(|held| held.is_some_and(|h| h.stop.is_none()));

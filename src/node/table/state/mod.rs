@@ -21,6 +21,7 @@ pub(crate) mod free_index;
 mod held_resources;
 pub(crate) mod indexes;
 mod kept_ports;
+mod label_index;
 pub(crate) mod port_pool;
 pub(crate) mod port_states;
 pub(crate) mod queue;
@@ -37,6 +38,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+use itertools::Either;
 
 use self::access_tokens::AccessTokens;
 use self::addresses::Site;
@@ -61,6 +63,7 @@ use crate::values::names::{
 use crate::values::owner::Owner;
 use crate::values::predecessor::Predecessor;
 use crate::values::request::Request;
+use crate::values::selector::Selector;
 use crate::values::sizing::Sizing;
 use crate::values::unconfirmed::Unconfirmed;
 use crate::values::vacancy::{OwnedSlot, Vacancy};
@@ -403,6 +406,25 @@ impl State {
             .range::<_, str>((start, Unbounded))
             .take_while(move |(name, _)| name.as_str().starts_with(prefix))
             .map(|(_, allocation)| allocation)
+    }
+
+    /// Like [`State::allocations_named`], but skips most allocations that the selector does not
+    /// match, if it requires the value of a label. The caller must still apply the selector.
+    pub fn candidates_for(
+        &self,
+        selector: &Selector,
+        prefix: &str,
+        after: Option<&InstanceName>,
+    ) -> impl Iterator<Item = &Arc<Allocation>> {
+        let mut named = self.allocations_named(prefix, after).peekable();
+        let labels = &self.indexes.labels;
+        match named.peek().and_then(|first| labels.candidates(selector, first.name())) {
+            Some(names) => {
+                let names = names.take_while(move |name| name.as_str().starts_with(prefix));
+                Either::Left(names.map(|name| &self.allocations[name]))
+            }
+            None => Either::Right(named),
+        }
     }
 
     /// The allocations on one worker, ordered by name. Starts after the name `after`, if there is

@@ -27,6 +27,7 @@ mod golden;
 mod gpu_choice;
 mod gpus;
 mod guards;
+mod label_index;
 mod labs;
 mod late_copies;
 mod late_settings;
