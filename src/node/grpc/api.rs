@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::large_responses::Builders;
 use super::limits::{CALLS_IN_FLIGHT_MAX, URGENT_CALLS_MAX};
+use super::recent_events::RecentEvents;
 use super::unknown_fields;
 
 /// Authenticates, admits and dispatches the calls of one node. Clones share their state.
@@ -29,6 +30,7 @@ pub(super) struct Inner {
     pub in_flight: Semaphore,
     pub urgent_in_flight: Semaphore,
     pub builders: Builders,
+    pub recent_events: RecentEvents,
     pub next_request: AtomicU64,
     pub token_check: TokenCheck,
     /// The SHA-256 of the secret with which the first access token of a cluster can be created.
@@ -57,6 +59,7 @@ impl Api {
                 in_flight: Semaphore::new(CALLS_IN_FLIGHT_MAX),
                 urgent_in_flight: Semaphore::new(URGENT_CALLS_MAX),
                 builders: Builders::default(),
+                recent_events: RecentEvents::default(),
                 next_request: AtomicU64::new(1),
                 token_check: TokenCheck::default(),
                 bootstrap_secret: OnceLock::new(),

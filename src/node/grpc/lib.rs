@@ -35,6 +35,7 @@ mod handler;
 mod json;
 mod large_responses;
 mod limits;
+mod recent_events;
 mod request;
 mod request_log;
 mod revision;

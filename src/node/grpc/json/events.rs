@@ -46,22 +46,20 @@ pub async fn watch(
     let account = Account::current();
     let responses = watch::serve(&api, call, read_request(&request)?).await?;
 
-    // The HTTP library stops polling a body whose client does not read. So the conversion needs a
-    // task of its own, which cannot stall while it has a turn.
     let events = responses.then(move |response| {
-        let api = api.clone();
-        let (task, converted) = account
-            .clone()
-            .run(async move {
-                let response = response?;
-                let bytes = response.len();
-                let deadline = Instant::now() + LONGEST_TIMEOUT;
-                let events = convert(&api, bytes, deadline, move || events_of(response));
-                Ok(Account::current().count(events.await.map_err(errors::call)??))
-            })
-            .remote_handle();
-        tokio::spawn(task);
-        converted
+        let (api, account) = (api.clone(), account.clone());
+        async move {
+            let response = response?;
+            if let Some(events) = api.inner.recent_events.get(&response) {
+                return Ok(account.count(events));
+            }
+
+            // The HTTP library stops polling a body whose client does not read. So the conversion
+            // needs a task of its own, which cannot stall while it has a turn.
+            let (task, converted) = account.run(convert_once(api, response)).remote_handle();
+            tokio::spawn(task);
+            converted.await
+        }
     });
 
     // The stream ends at its first error. If it continued, the client would not notice that changes
@@ -77,6 +75,13 @@ pub async fn watch(
         (HeaderName::from_static("x-accel-buffering"), "no"),
     ];
     Ok((headers, axum::body::Body::from_stream(events)).into_response().map(Body::new))
+}
+
+async fn convert_once(api: Api, response: Bytes) -> Result<Bytes, Status> {
+    let (bytes, inner) = (response.len(), api.inner.clone());
+    let conversion = move || inner.recent_events.get_or_convert(&response, events_of);
+    let events = convert(&api, bytes, Instant::now() + LONGEST_TIMEOUT, conversion).await;
+    Ok(Account::current().count(events.map_err(errors::call)??))
 }
 
 /// Reads the request from the query and the header `Last-Event-ID`.
@@ -125,7 +130,7 @@ fn decode_text(text: &str) -> Option<String> {
 }
 
 /// Converts a message of the watch into events. A progress message becomes an event, too.
-fn events_of(response: Bytes) -> Result<Bytes, Status> {
+fn events_of(response: &[u8]) -> Result<Bytes, Status> {
     let response = v1::WatchResponse::decode(response)
         .map_err(|error| Status::internal(format!("cannot decode the changes: {error}")))?;
     if response.events.is_empty() {
