@@ -368,10 +368,9 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
         });
         watch.assert_running();
 
-        let leader = cluster.leader();
-        let end = |at| cluster.metric(at, "portwarden_log_last_index");
-        wait_for("the log of the node to have this command", || {
-            (end(old_at)? >= end(leader)?).then_some(())
+        // Until then, the baseline can stop at a new command before it has applied the new level.
+        wait_for("the node to have a snapshot of the new level", || {
+            cluster.log(old_at).contains("dropped the log entries and snapshots").then_some(())
         });
         assert_eq!(cluster.terminate(old_at), Some(0));
         assert_refused(&mut cluster, old_at, &old);
