@@ -188,6 +188,7 @@ fn servers_with_a_scoped_token_survive_a_restore() {
     let node = format!("--data-dir {data} --id 1 --initial-cluster {members}");
     cluster.line(&format!("snapshot restore {dir}/saved.snap {node}")).ok();
     cluster.spawn(0);
+    wait_for("the new node", || (admin(&cluster, "list").code() == 0).then_some(()));
     let confirm = format!("recover --confirm-all --data-dir {data} --timeout 60s");
     call(&cluster, &flags[..1], &confirm).ok();
     create_token(&cluster);

@@ -36,7 +36,7 @@ fn concurrent_changes_of_different_labels_all_stay() {
         });
 
         let worker = cluster.line("worker get w -o json").ok();
-        let labels = keys.map(|key| &worker["spec"]["labels"][key]);
+        let labels = keys.map(|key| &worker["labels"][key]);
         assert_eq!(labels, [&json!(round.to_string()); 4], "{worker}");
     }
 }

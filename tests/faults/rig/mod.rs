@@ -218,6 +218,8 @@ impl Rig {
         self.start(at);
 
         if !self.certificates.flags(ADMIN).is_empty() {
+            // The node creates the secret for the confirmation when it starts.
+            succeed(&mut self.cli(&["worker", "list", "--timeout", "60s"]))?;
             let server = &self.nodes[at].server;
             let mut confirm = self.cli_as(ADMIN, &[server.client()], &["recover", "--confirm-all"]);
             succeed(confirm.args(["--timeout", "60s", "--data-dir"]).arg(&server.data_dir))?;
