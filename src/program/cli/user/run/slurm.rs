@@ -76,6 +76,15 @@ pub(crate) fn check(
     batch: Option<Batch>,
     code: &Code,
 ) -> Result<Vec<String>, String> {
+    check_with(job, batch, code, || find_program("srun".as_ref()).is_some())
+}
+
+fn check_with(
+    job: &JobSpec,
+    batch: Option<Batch>,
+    code: &Code,
+    srun_exists: impl FnOnce() -> bool,
+) -> Result<Vec<String>, String> {
     let mut faults = Vec::new();
     let mut notes = Vec::new();
     for directive in code.sources.iter().flat_map(|source| directives(&source.text)) {
@@ -101,9 +110,7 @@ pub(crate) fn check(
         let unset = variables.filter(|name| env::var_os(name).is_none() && !is_assigned(name));
         faults.extend(unset.map(advice));
 
-        if code.commands.iter().any(|words| has_srun(words))
-            && find_program("srun".as_ref()).is_none()
-        {
+        if code.commands.iter().any(|words| has_srun(words)) && !srun_exists() {
             faults.push(SRUN_ADVICE.into());
         }
     }
@@ -234,8 +241,8 @@ mod tests {
     use super::*;
 
     fn faults(script: &str, job: &JobSpec, batch: Batch) -> Vec<String> {
-        let checked = check(job, Some(batch), &Code::of_script(&["bash".into()], script));
-        let error = checked.err().unwrap_or_default();
+        let code = Code::of_script(&["bash".into()], script);
+        let error = check_with(job, Some(batch), &code, || false).err().unwrap_or_default();
         error.lines().skip(1).map(|line| line.trim().into()).collect()
     }
 
@@ -278,6 +285,12 @@ mod tests {
             let faults = faults(script, &JobSpec::default(), Batch::default());
             assert_eq!(!faults.is_empty(), is_refused, "{script}: {faults:?}");
         }
+    }
+
+    #[test]
+    fn srun_is_accepted_on_a_machine_that_has_it() {
+        let code = Code::of_script(&["bash".into()], "srun train");
+        assert_eq!(check_with(&JobSpec::default(), None, &code, || true), Ok(Vec::new()));
     }
 
     #[test]
