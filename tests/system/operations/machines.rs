@@ -89,7 +89,7 @@ fn certificates_end_with_their_join_token_unless_the_machine_has_joined() {
     let _honest = honest.up_with(&join(honest, 2, "10.65.0.1", &token));
     // The name is taken, so the machine stops after it has got its certificates.
     thief
-        .line(&join(thief, 3, "10.65.0.1", &token).replace("w3", "w1"))
+        .line(&join(thief, 3, "10.65.0.1", &token).replace("--worker w3", "--worker w1"))
         .refused(4, "pass another name");
     fs::write(thief.path("client.toml"), "").unwrap();
     let stolen = format!("token list {}", thief.certificate("tls/admin"));
@@ -132,7 +132,7 @@ fn workers_join_without_a_node_and_have_rights_only_for_themselves() {
             host.line(&format!("allocate on-{number} --worker w{number} --ports 1 -o json")).ok();
         assert_eq!(held["address"], format!("10.65.0.{number}"));
     }
-    late.line(&join(late, 2, "10.65.0.1", &token).replace("w2", "w4"))
+    late.line(&join(late, 2, "10.65.0.1", &token).replace("--worker w2", "--worker w4"))
         .refused(4, "another machine has the name w4");
 
     workers[0].line("allocate b --worker w4 --ports 1").refused(1, "can use only worker w3");

@@ -192,7 +192,7 @@ fn machine_whose_worker_is_refused_does_not_become_a_member() {
 fn machine_that_has_lost_its_data_bootstraps_no_second_cluster() {
     let hosts = UpHost::network(2);
     let (mut lost, token) = first(&hosts[0]);
-    let taken = join(&hosts[1], 2, "10.65.0.1", &token).replace("w2", "w1");
+    let taken = join(&hosts[1], 2, "10.65.0.1", &token).replace("--worker w2", "--worker w1");
     hosts[1]
         .cli(&taken.split(' ').collect::<Vec<_>>())
         .refused(4, "pass another name with --worker");
