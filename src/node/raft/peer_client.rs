@@ -23,6 +23,7 @@
 
 mod calls;
 mod connection_check;
+mod leader_messages;
 mod links;
 mod messages;
 mod snapshot;
@@ -52,6 +53,7 @@ use tonic::{Code, Status};
 
 pub use self::calls::{ForwardError, JoinError};
 use self::connection_check::Attempts;
+use self::leader_messages::LeaderMessages;
 pub use self::links::Links;
 pub use self::messages::PeerClient;
 use self::transfers::Transfers;
@@ -138,8 +140,7 @@ pub struct PeerNetwork {
     shutdown_requests: Arc<Mutex<ShutdownRequests>>,
     refusal: Arc<watch::Sender<Option<String>>>,
     removed: Arc<watch::Sender<bool>>,
-    /// When each current or former leader last sent entries or a heartbeat to this node.
-    led: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
+    led: Arc<Mutex<LeaderMessages>>,
     leader_suspected: Arc<Notify>,
     closed: Arc<watch::Sender<bool>>,
     /// The sequence number of the last forwarded call. It identifies a call that must be cancelled.
@@ -340,16 +341,21 @@ impl PeerNetwork {
     /// The node that last sent entries or a heartbeat to this node, as only a leader does, and
     /// when.
     pub fn last_led(&self) -> Option<(NodeId, Instant)> {
-        self.led.lock().iter().map(|(leader, at)| (*leader, *at)).max_by_key(|(_, at)| *at)
+        self.led.lock().latest()
     }
 
     /// The time at which `leader` last sent entries or a heartbeat to this node, if it ever has.
     pub fn last_led_by(&self, leader: NodeId) -> Option<Instant> {
-        self.led.lock().get(&leader).copied()
+        self.led.lock().latest_of(leader)
     }
 
-    pub(super) fn note_led(&self, by: NodeId) {
-        self.led.lock().insert(by, Instant::now());
+    /// Whether no message of a leader has been late recently.
+    pub fn is_led_punctually(&self) -> bool {
+        self.led.lock().are_punctual()
+    }
+
+    pub(super) fn note_led(&self, by: NodeId, term: u64) {
+        self.led.lock().note(by, term);
         self.election_pause.note_leader(by);
         // Another node is the leader now, so this node no longer replicates its log.
         self.failing.lock().clear();
@@ -610,7 +616,7 @@ mod tests {
             if accepts {
                 network.append_accepted(3);
             } else {
-                network.note_led(2);
+                network.note_led(2, 1);
             }
             assert_eq!(latest(), None);
         }

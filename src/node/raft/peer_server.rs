@@ -260,7 +260,10 @@ impl Peer for PeerService {
                 Poll::Ready(None)
             });
             let messages = stream::once(ready(Ok(first))).chain(messages).chain(end);
-            let messages = messages.inspect_ok(move |_| led.note_led(leader));
+            let messages = messages.inspect_ok(move |message| {
+                let sender = message.vote.as_ref().and_then(|vote| vote.leader.as_ref());
+                led.note_led(leader, sender.map_or(0, |sender| sender.term));
+            });
 
             let votes = network.clone();
             let read = move |mut message: proto::AppendRequest| {

@@ -1,36 +1,38 @@
-//! Fast failover: if the leader's process has ended, the followers elect a new one without waiting
-//! for the election timeout.
+//! Fast failover: if the leader has failed, the followers elect a new one without waiting for the
+//! election timeout (decision 12). There are two signs of a failure.
 //!
-//! The kernel closes the connections of a process that ends. So a follower can find out at once: it
-//! connects to the leader's address, and the host refuses the connection, or another process
-//! responds. The follower checks this in three cases:
+//! **Its process has ended.** The kernel closes the connections of a process that ends. So a
+//! follower can find out at once: it connects to the leader's address, and the host refuses the
+//! connection, or another process responds. The follower checks this in three cases:
 //!
 //! - the stream of log entries from the leader has ended;
 //! - a peer requests a pre-vote;
 //! - every [`CHECK_INTERVAL`], because there may have been no stream.
 //!
-//! If the leader is gone, the follower no longer rejects votes because of its lease. The voters
-//! then start elections one after the other, in the order of their ids and [`ELECTION_INTERVAL`]
-//! apart, so that they do not compete. Each election begins with a pre-vote.
+//! **It was punctual, and has fallen silent** for its lease and [`SILENCE_MARGIN`]. If messages
+//! have been late recently, a machine is overloaded, and only the longer election timeout applies.
 //!
-//! These are openraft's normal elections, only earlier. A follower that still receives messages
-//! from the leader refuses its vote, so a single follower with a wrong result changes nothing. If
-//! the leader is paused or its host is unreachable, there is no such sign. Then the election
-//! timeout applies as usual.
+//! The voters then start elections one after the other, in the order of their ids and
+//! [`ELECTION_INTERVAL`] apart, so that they do not compete. These are openraft's normal elections
+//! with a pre-vote, only earlier. A follower that still receives messages from the leader refuses
+//! its vote, so a single follower with a wrong result changes nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
-use portwarden_raft::Vote;
-use tokio::time::sleep;
+use portwarden_raft::{LEADER_LEASE, Metrics, NodeId, Vote};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
 use crate::replica::Replica;
 
 /// How often a follower checks the leader if nothing else indicates a failure.
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
+/// A follower that was paused itself receives the waiting messages in this time. The lease also
+/// ends at the other followers.
+const SILENCE_MARGIN: Duration = Duration::from_millis(75);
 /// Time between the elections of two voters, and between two attempts of one voter.
 const ELECTION_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of attempts. After them, the normal election timeout applies.
@@ -38,28 +40,31 @@ const ATTEMPTS: u32 = 8;
 
 /// Checks the leader while this node runs.
 pub(crate) async fn watch(replica: Arc<Replica>) {
+    tokio::select! {
+        () = replica.network.closed() => {}
+        _ = watch_process(&replica) => {}
+        _ = watch_silence(&replica) => {}
+    }
+}
+
+async fn watch_process(replica: &Replica) -> ! {
     let network = &replica.network;
     let mut logged = None;
     loop {
         tokio::select! {
-            () = network.closed() => return,
             () = network.leader_suspected() => {}
             () = sleep(CHECK_INTERVAL) => {}
         }
         network.check_removed();
-        start_election_if_failed(&replica, &mut logged).await;
+        replace_if_ended(replica, &mut logged).await;
     }
 }
 
-/// Starts an election if the leader's process has ended. Does nothing if this node follows no
-/// leader. The message about the leader is logged only once per vote, because without a majority
-/// the node keeps the old leader.
-async fn start_election_if_failed(replica: &Replica, logged: &mut Option<Vote>) {
-    let raft = &replica.raft;
-    let seen = raft.metrics().borrow_watched().clone();
-    let Some(leader) = seen.current_leader.filter(|leader| *leader != replica.id()) else { return };
-    let membership = seen.membership_config.membership();
-    let Some(member) = membership.get_node(&leader) else { return };
+/// Starts an election if the leader's process has ended. The message about the leader is logged
+/// only once per vote, because without a majority the node keeps the old leader.
+async fn replace_if_ended(replica: &Replica, logged: &mut Option<Vote>) {
+    let Some((leader, seen)) = followed(replica) else { return };
+    let Some(member) = seen.membership_config.membership().get_node(&leader) else { return };
     if !replica.network.has_process_ended(leader, &member.peer).await {
         return;
     }
@@ -71,14 +76,52 @@ async fn start_election_if_failed(replica: &Replica, logged: &mut Option<Vote>) 
     // This ends the leader's lease, as if the leader itself had started a transfer. No successor is
     // named.
     let request = TransferLeaderRequest::new(seen.vote, leader, None);
-    match raft.handle_transfer_leader(request).await {
-        Ok(Ok(())) => {}
-        Ok(Err(_)) => return, // there is a new candidate or leader already
-        Err(error) => return warn!(%error, "the leader has failed, and Raft has stopped here"),
+    match replica.raft.handle_transfer_leader(request).await {
+        Ok(Ok(())) => replace(replica, leader, &seen, || true).await,
+        Ok(Err(_)) => {} // there is a new candidate or leader already
+        Err(error) => warn!(%error, "the leader has failed, and Raft has stopped here"),
     }
+}
 
-    // The remaining voters start their elections one after the other, in the order of their ids.
-    let voters = || membership.voter_ids().filter(|id| *id != leader);
+async fn watch_silence(replica: &Replica) -> ! {
+    let network = &replica.network;
+    let mut handled = None;
+    loop {
+        let heard = followed(replica).and_then(|(leader, _)| network.last_led_by(leader));
+        let Some(at) = heard.filter(|at| handled != Some(*at)) else {
+            sleep(CHECK_INTERVAL).await;
+            continue;
+        };
+        handled = Some(at);
+
+        // The margin begins when this node wakes up, which can be much later than the lease ends.
+        sleep_until(at + LEADER_LEASE).await;
+        if silent_leader(replica, at).is_some() {
+            sleep(SILENCE_MARGIN).await;
+        }
+        if let Some((leader, seen)) = silent_leader(replica, at) {
+            info!(leader, "the leader has fallen silent");
+            replace(replica, leader, &seen, || network.last_led_by(leader) == Some(at)).await;
+        }
+    }
+}
+
+/// Returns the leader if it was punctual, and has sent nothing after this time.
+fn silent_leader(replica: &Replica, since: Instant) -> Option<(NodeId, Metrics)> {
+    let network = &replica.network;
+    let is_silent = |leader| network.last_led_by(leader) == Some(since);
+    followed(replica).filter(|(leader, _)| is_silent(*leader) && network.is_led_punctually())
+}
+
+/// Returns the leader that this node follows, and the state of Raft in which it does.
+fn followed(replica: &Replica) -> Option<(NodeId, Metrics)> {
+    let seen = replica.raft.metrics().borrow_watched().clone();
+    Some((seen.current_leader.filter(|leader| *leader != replica.id())?, seen))
+}
+
+/// Starts elections when it is the turn of this voter, for as long as the leader seems to be gone.
+async fn replace(replica: &Replica, leader: NodeId, seen: &Metrics, is_gone: impl Fn() -> bool) {
+    let voters = || seen.membership_config.membership().voter_ids().filter(|id| *id != leader);
     if !voters().any(|id| id == replica.id()) {
         return;
     }
@@ -86,10 +129,10 @@ async fn start_election_if_failed(replica: &Replica, logged: &mut Option<Vote>) 
     sleep(ELECTION_INTERVAL * before).await;
 
     for _ in 0..ATTEMPTS {
-        if raft.metrics().borrow_watched().vote != seen.vote {
+        if replica.raft.metrics().borrow_watched().vote != seen.vote || !is_gone() {
             return;
         }
-        if let Err(error) = raft.trigger().elect(true).await {
+        if let Err(error) = replica.raft.trigger().elect(true).await {
             return warn!(%error, "cannot start an election");
         }
         sleep(ELECTION_INTERVAL).await;

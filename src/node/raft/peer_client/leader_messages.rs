@@ -1,0 +1,81 @@
+//! When this node has heard from leaders, and whether their messages have been punctual.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::config::HEARTBEAT_INTERVAL;
+use crate::types::NodeId;
+
+/// A longer gap between two messages of one leader shows that it, this node or the network stalls.
+const GAP_MAX: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
+/// For this time after such a gap, a silence is more likely to be another stall than a failure.
+const STALL_TTL: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct LeaderMessages {
+    /// The term and the time of the last message of each current or former leader.
+    last: BTreeMap<NodeId, (u64, Instant)>,
+    stalled_at: Option<Instant>,
+}
+
+impl LeaderMessages {
+    /// Records entries or a heartbeat.
+    pub fn note(&mut self, leader: NodeId, term: u64) {
+        let now = Instant::now();
+        let is_replaced = self.last.values().any(|(other, _)| *other > term);
+        if let Some((last_term, at)) = self.last.insert(leader, (term, now))
+            && last_term == term
+            && !is_replaced
+            && now - at > GAP_MAX
+        {
+            self.stalled_at = Some(now);
+        }
+    }
+
+    pub fn latest(&self) -> Option<(NodeId, Instant)> {
+        self.last.iter().map(|(leader, (_, at))| (*leader, *at)).max_by_key(|(_, at)| *at)
+    }
+
+    pub fn latest_of(&self, leader: NodeId) -> Option<Instant> {
+        self.last.get(&leader).map(|(_, at)| *at)
+    }
+
+    pub fn are_punctual(&self) -> bool {
+        self.stalled_at.is_none_or(|at| at.elapsed() >= STALL_TTL)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn late_message_counts_for_a_minute() {
+        let mut messages = LeaderMessages::default();
+        for (gap, is_punctual) in [(GAP_MAX, true), (GAP_MAX, true), (2 * GAP_MAX, false)] {
+            advance(gap).await;
+            messages.note(1, 7);
+            assert_eq!(messages.are_punctual(), is_punctual);
+        }
+
+        messages.note(2, 8);
+        assert!(!messages.are_punctual(), "an election does not end an overload");
+        advance(STALL_TTL).await;
+        assert!(messages.are_punctual());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn change_of_the_leader_is_no_stall() {
+        let mut messages = LeaderMessages::default();
+        // Node 1 hangs, wakes up after its replacement, and is elected again.
+        for (leader, term) in [(1, 7), (2, 8), (1, 7), (1, 9)] {
+            advance(10 * GAP_MAX).await;
+            messages.note(leader, term);
+            assert!(messages.are_punctual());
+        }
+    }
+}
