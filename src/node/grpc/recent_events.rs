@@ -1,7 +1,7 @@
-//! The JSON of recent messages of `Watch`, so that a message is converted once for all watchers.
+//! The JSON of recent events of `Watch`, so that an event is converted once for all watchers.
 //!
-//! The key is the whole encoded message, from which the fencing tokens that a caller may not see
-//! are already removed. So no caller gets a text that was made for other rights.
+//! The key is the whole encoded event, from which the fencing tokens that a caller may not see are
+//! already removed. So no caller gets a text that was made for other rights.
 
 use prost::bytes::Bytes;
 use quick_cache::Weighter;
@@ -10,36 +10,43 @@ use tonic::Status;
 
 /// Enough for about 2 000 events. A watcher that is further behind converts them again.
 const CAPACITY_BYTES: u64 = 4 << 20;
-const ESTIMATED_MESSAGES: usize = 2000;
+const ESTIMATED_EVENTS: usize = 2000;
 
-pub(crate) struct RecentEvents(Cache<Vec<u8>, Bytes, BySize>);
+pub(crate) struct RecentEvents(Cache<Vec<u8>, EventText, BySize>);
+
+/// A server-sent event without its id, which depends on the other events of a watcher.
+#[derive(Debug, Clone)]
+pub(crate) struct EventText {
+    pub revision: u64,
+    pub text: Bytes,
+}
 
 #[derive(Clone)]
 struct BySize;
 
-impl Weighter<Vec<u8>, Bytes> for BySize {
-    fn weight(&self, message: &Vec<u8>, text: &Bytes) -> u64 {
-        (size_of::<(Vec<u8>, Bytes)>() + message.len() + text.len()) as u64
+impl Weighter<Vec<u8>, EventText> for BySize {
+    fn weight(&self, encoded: &Vec<u8>, event: &EventText) -> u64 {
+        (size_of::<(Vec<u8>, EventText)>() + encoded.len() + event.text.len()) as u64
     }
 }
 
 impl Default for RecentEvents {
     fn default() -> Self {
-        RecentEvents(Cache::with_weighter(ESTIMATED_MESSAGES, CAPACITY_BYTES, BySize))
+        RecentEvents(Cache::with_weighter(ESTIMATED_EVENTS, CAPACITY_BYTES, BySize))
     }
 }
 
 impl RecentEvents {
-    pub fn get(&self, message: &[u8]) -> Option<Bytes> {
-        self.0.get(message)
+    pub fn get(&self, encoded: &[u8]) -> Option<EventText> {
+        self.0.get(encoded)
     }
 
     pub fn get_or_convert(
         &self,
-        message: &[u8],
-        convert: impl FnOnce(&[u8]) -> Result<Bytes, Status>,
-    ) -> Result<Bytes, Status> {
-        self.0.get_or_insert_with(message, || convert(message))
+        encoded: &[u8],
+        convert: impl FnOnce(&[u8]) -> Result<EventText, Status>,
+    ) -> Result<EventText, Status> {
+        self.0.get_or_insert_with(encoded, || convert(encoded))
     }
 }
 
@@ -48,10 +55,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_equal_message_reuses_a_conversion() {
+    fn only_an_equal_event_reuses_a_conversion() {
         let recent = RecentEvents::default();
-        let convert = |message: &[u8], text: &'static str| {
-            recent.get_or_convert(message, |_| Ok(text.into())).unwrap()
+        let convert = |encoded: &[u8], text: &'static str| {
+            let event = EventText { revision: 1, text: text.into() };
+            recent.get_or_convert(encoded, |_| Ok(event)).unwrap().text
         };
         assert_eq!(convert(b"token 7", "first"), "first");
         assert_eq!(convert(b"token 7", "second"), "first");

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::future::ready;
+use std::io::Write as _;
 use std::mem::replace;
 
 use axum::http;
@@ -34,7 +35,8 @@ use crate::api::Api;
 use crate::call::Call;
 use crate::deadline::LONGEST_TIMEOUT;
 use crate::errors;
-use crate::services::watch;
+use crate::recent_events::EventText;
+use crate::services::watch::{self, EncodedEvents};
 
 /// Serves a watch. The query has the fields of the request.
 pub async fn watch(
@@ -49,9 +51,10 @@ pub async fn watch(
     let events = responses.then(move |response| {
         let (api, account) = (api.clone(), account.clone());
         async move {
-            let response = response?;
-            if let Some(events) = api.inner.recent_events.get(&response) {
-                return Ok(account.count(events));
+            let response = EncodedEvents::decode(response?).map_err(undecodable)?;
+            let known = response.events.iter().map(|event| api.inner.recent_events.get(event));
+            if let Some(events) = known.collect::<Option<Vec<_>>>() {
+                return Ok(account.count(text_of(&response, &events)));
             }
 
             // The HTTP library stops polling a body whose client does not read. So the conversion
@@ -77,9 +80,13 @@ pub async fn watch(
     Ok((headers, axum::body::Body::from_stream(events)).into_response().map(Body::new))
 }
 
-async fn convert_once(api: Api, response: Bytes) -> Result<Bytes, Status> {
-    let (bytes, inner) = (response.len(), api.inner.clone());
-    let conversion = move || inner.recent_events.get_or_convert(&response, events_of);
+async fn convert_once(api: Api, response: EncodedEvents) -> Result<Bytes, Status> {
+    let (bytes, inner) = (response.encoded_len(), api.inner.clone());
+    let conversion = move || {
+        let convert = |event: &Bytes| inner.recent_events.get_or_convert(event, convert_event);
+        let events: Result<Vec<_>, _> = response.events.iter().map(convert).collect();
+        events.map(|events| text_of(&response, &events))
+    };
     let events = convert(&api, bytes, Instant::now() + LONGEST_TIMEOUT, conversion).await;
     Ok(Account::current().count(events.map_err(errors::call)??))
 }
@@ -129,41 +136,56 @@ fn decode_text(text: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-/// Converts a message of the watch into events. A progress message becomes an event, too.
-fn events_of(response: &[u8]) -> Result<Bytes, Status> {
-    let response = v1::WatchResponse::decode(response)
-        .map_err(|error| Status::internal(format!("cannot decode the changes: {error}")))?;
-    if response.events.is_empty() {
-        let data = json!({ "revision": response.revision.to_string() });
-        return Ok(event(response.revision, "progress", &data).into());
-    }
-    let converted = response.events.iter().enumerate().map(|(at, change)| {
-        let encoded = change.encode_to_vec();
-        let data = messages::decode("portwarden.v1.WatchEvent", &encoded, Defaults::Included);
-        event(last_complete(&response, at), &change.r#type, &data.unwrap_or_default())
-    });
-    Ok(converted.collect::<Vec<_>>().concat().into())
+fn undecodable(error: prost::DecodeError) -> Status {
+    Status::internal(format!("cannot decode the changes: {error}"))
 }
 
-/// Returns the last revision that a client has received completely with the change at this index.
-pub(super) fn last_complete(response: &v1::WatchResponse, at: usize) -> u64 {
-    let v1::WatchResponse { revision, events, partial } = response;
+fn convert_event(encoded: &[u8]) -> Result<EventText, Status> {
+    let change = v1::WatchEvent::decode(encoded).map_err(undecodable)?;
+    let data = messages::decode("portwarden.v1.WatchEvent", encoded, Defaults::Included);
+    let text = event(&change.r#type, &data.unwrap_or_default());
+    Ok(EventText { revision: change.revision, text })
+}
+
+/// Joins the converted events of a message, with their ids. A progress message becomes an event,
+/// too.
+fn text_of(response: &EncodedEvents, events: &[EventText]) -> Bytes {
+    const ID_MAX_BYTES: usize = "id: 18446744073709551615\n".len();
+    if events.is_empty() {
+        let revision = response.revision;
+        let text = event("progress", &json!({ "revision": revision.to_string() }));
+        return text_of(response, &[EventText { revision, text }]);
+    }
+
+    let bytes = events.iter().map(|event| ID_MAX_BYTES + event.text.len()).sum();
+    let mut text = Vec::with_capacity(bytes);
+    for (at, event) in events.iter().enumerate() {
+        let id = last_complete(response, events, at);
+        writeln!(text, "id: {id}").expect("a vector takes every write");
+        text.extend_from_slice(&event.text);
+    }
+    text.into()
+}
+
+/// Returns the last revision that a client has received completely with the event at this index.
+pub(super) fn last_complete(response: &EncodedEvents, events: &[EventText], at: usize) -> u64 {
     let own = events[at].revision;
     match events.get(at + 1) {
         Some(next) if next.revision != own => own,
-        None if !partial => *revision,
+        None if !response.partial => response.revision,
         // The revision has further changes.
         _ => own.saturating_sub(1),
     }
 }
 
-/// Formats an event. Compact JSON has no line breaks, so the data needs only one line.
-fn event(complete: u64, kind: &str, data: &Value) -> String {
-    format!("id: {complete}\nevent: {kind}\ndata: {data}\n\n")
+/// Formats an event without an id. Compact JSON has no line breaks, so the data needs only one
+/// line.
+fn event(kind: &str, data: &Value) -> Bytes {
+    format!("event: {kind}\ndata: {data}\n\n").into()
 }
 
 /// The last event of a watch that the node ends. It has no id, so the client keeps the previous
 /// one.
 fn end(status: Status) -> Bytes {
-    format!("event: end\ndata: {}\n\n", error_json(&status)).into()
+    event("end", &error_json(&status))
 }

@@ -20,8 +20,10 @@ use super::events::last_complete;
 use super::{TARGETS_PATH, WebAccess, encode_request, may_have_large_response};
 use crate::descriptors::TYPES;
 use crate::limits::{CALLS_IN_FLIGHT_MAX, JSON_ITEMS_MAX, REQUEST_MAX_BYTES};
+use crate::recent_events::EventText;
 use crate::services;
 use crate::services::pagination::PAGE_SIZE_DEFAULT;
+use crate::services::watch::EncodedEvents;
 use crate::testing::{TestNode, allocate};
 
 const JSON: &str = "Content-Type: application/json\r\n";
@@ -375,11 +377,11 @@ async fn watch_resumes_after_the_last_event() {
 
 #[test]
 fn event_id_is_the_last_complete_revision() {
-    let change = |revision| v1::WatchEvent { revision, ..Default::default() };
+    let change = |revision| EventText { revision, text: "".into() };
     let ids = |revision, revisions: &[u64], partial| {
-        let events = revisions.iter().copied().map(change).collect();
-        let response = v1::WatchResponse { revision, events, partial };
-        (0..revisions.len()).map(|at| last_complete(&response, at)).collect::<Vec<_>>()
+        let events: Vec<_> = revisions.iter().copied().map(change).collect();
+        let response = EncodedEvents { revision, events: Vec::new(), partial };
+        (0..revisions.len()).map(|at| last_complete(&response, &events, at)).collect::<Vec<_>>()
     };
     assert_eq!(ids(7, &[4, 5, 5, 6], false), [4, 4, 5, 7]);
     assert_eq!(ids(4, &[4, 5, 5], true), [4, 4, 4]);

@@ -14,7 +14,7 @@ use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::v1::watch_event::Kind;
 use portwarden_proto::{methods, v1};
 use portwarden_server::watch::{
-    EventBatch, Group, Hub, SubscribeError, Subscription, WatchEnd, WatchMessage,
+    EventBatch, EventForm, Group, Hub, SubscribeError, Subscription, WatchEnd, WatchMessage,
 };
 use portwarden_server::{Deadline, RETRY_AFTER};
 use portwarden_table::{
@@ -46,15 +46,26 @@ const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 const PROOF_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A watch ends if its client reads nothing for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
-/// A message ends once its events take this much memory, which is more than their encoding. An
-/// event has at most about 1.6 MiB, and a response 4 MiB. mimalloc puts blocks above 84 KiB into
-/// pages of 4 MiB, which it returns much later.
-const MESSAGE_SOFT_BYTES: usize = 64 << 10;
+/// A message ends once its encoded events have this size. An event has at most about 1.6 MiB, and a
+/// response 4 MiB. The JSON of a message is up to eight times as large, and mimalloc puts blocks
+/// above 84 KiB into pages of 4 MiB, which it returns much later.
+const MESSAGE_SOFT_BYTES: usize = 8 << 10;
 /// Batches with at least this many events are converted on the threads for large responses. A watch
 /// that starts at an old revision receives such batches.
 const LARGE_EVENTS: usize = 512;
 /// Maximum number of encoded messages that wait to be sent to a client.
 const MESSAGES_AHEAD: usize = 1;
+
+/// A [`v1::WatchResponse`] whose events are encoded, so that watchers can share them.
+#[derive(Message)]
+pub(crate) struct EncodedEvents {
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub events: Vec<Bytes>,
+    #[prost(bool, tag = "3")]
+    pub partial: bool,
+}
 
 /// Returns true if the filter selects this event.
 fn is_selected(filter: &Filter, event: &Event) -> bool {
@@ -269,7 +280,7 @@ impl Watcher {
             let make = move || {
                 let specs = batch.specs(|workers| node.specs_of(workers));
                 let lookup = NodeLookup { specs, node: &node };
-                let next = next_message(&filter, &caller, from, &batch.batch, &lookup, position);
+                let next = next_message(&filter, &caller, from, &batch, &lookup, position);
                 (next.0.as_ref().map(encode), next.1)
             };
             let (message, next) = if is_large {
@@ -317,17 +328,16 @@ fn next_message(
     filter: &Filter,
     caller: &Caller,
     from: Revision,
-    groups: &[Group],
+    batch: &EventBatch,
     lookup: &dyn Lookup,
     mut at: Position,
-) -> (Option<v1::WatchResponse>, Position) {
+) -> (Option<EncodedEvents>, Position) {
     let mut events = Vec::new();
     let mut bytes = 0;
-    let message = |events, sent: Revision, partial| {
-        Some(v1::WatchResponse { revision: sent.0, events, partial })
-    };
+    let message =
+        |events, sent: Revision, partial| Some(EncodedEvents { revision: sent.0, events, partial });
 
-    while let Some(group) = groups.get(at.group) {
+    while let Some(group) = batch.batch.get(at.group) {
         let is_needed = group.revision >= from;
         let unsent = if is_needed { &group.events()[at.event..] } else { &[] };
         for event in unsent {
@@ -336,8 +346,11 @@ fn next_message(
                     at.is_split = true;
                     return (message(events, at.sent, true), at);
                 }
-                let event = shown_event(group, event, caller, lookup);
-                bytes += size_of_val(&event) + event.encoded_len();
+                // Only callers that can change an allocation see its fencing token.
+                let shows_token = event.allocation().is_none_or(|of| sees_token(caller, of));
+                let form = EventForm { revision: group.revision, index: at.event, shows_token };
+                let event = batch.encoded(form, || encode_event(group, form, lookup));
+                bytes += event.len();
                 events.push(event);
             }
             at.event += 1;
@@ -356,22 +369,14 @@ fn next_message(
     if events.is_empty() { (None, at) } else { (message(events, at.sent, false), at) }
 }
 
-/// Converts an event for a client. Only callers that can change an allocation see its fencing
-/// token.
-fn shown_event(
-    group: &Group,
-    event: &Event,
-    caller: &Caller,
-    lookup: &dyn Lookup,
-) -> v1::WatchEvent {
-    let shows_token = event.allocation().is_none_or(|of| sees_token(caller, of));
-    let mut event = watch_event(event, group.revision, lookup);
+fn encode_event(group: &Group, form: EventForm, lookup: &dyn Lookup) -> Bytes {
+    let mut event = watch_event(&group.events()[form.index], group.revision, lookup);
     event.at_ms = group.at.0;
     event.by = group.by.as_deref().unwrap_or_default().into();
-    if let (Some(allocation), false) = (&mut event.allocation, shows_token) {
+    if let (Some(allocation), false) = (&mut event.allocation, form.shows_token) {
         allocation.hide_tokens();
     }
-    event
+    encode(&event)
 }
 
 /// Counts a client that is cut off, and returns its status.
@@ -489,17 +494,18 @@ mod tests {
                 itertools::Either::Right(vec![Event::WorkerRemoved(name.clone()); weight].into());
             Group { revision: Revision(revision), at: Millis(0), by: None, events, weight }
         };
-        let per_message = MESSAGE_SOFT_BYTES / (size_of::<v1::WatchEvent>() + 200);
+        let per_message = MESSAGE_SOFT_BYTES / 230;
         let large = per_message * 5 / 2;
-        let groups = [group(4, 1), group(5, large), group(6, 1), group(7, 1)];
+        let groups = vec![group(4, 1), group(5, large), group(6, 1), group(7, 1)];
+        let batch = EventBatch::new(Arc::new(groups), 2);
         let (filter, from) = (Filter::parse("", "", "").unwrap(), Revision(5));
         let mut at = Position { sent: Revision(4), group: 0, event: 0, is_split: false };
         let (mut messages, mut events) = (Vec::new(), 0);
-        while at.group < groups.len() {
+        while at.group < batch.batch.len() {
             let state = table::State::default();
             let (message, next) =
-                next_message(&filter, &Caller::Unchecked, from, &groups, &state, at);
-            let message = message.unwrap();
+                next_message(&filter, &Caller::Unchecked, from, &batch, &state, at);
+            let message = v1::WatchResponse::decode(encode(&message.unwrap())).unwrap();
             assert!(message.encoded_len() < MESSAGE_SOFT_BYTES + 1024);
             messages.push((message.revision, message.partial));
             events += message.events.len();

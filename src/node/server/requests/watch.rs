@@ -38,6 +38,7 @@ use portwarden_raft::ApplyObserver;
 use portwarden_table::{
     Applied, Command, Event, Millis, Origin, Revision, Specs, State, WorkerName,
 };
+use prost::bytes::Bytes;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep;
 
@@ -90,6 +91,17 @@ pub struct EventBatch {
     /// The specs of the workers that hold the allocations in the batch. The first watcher that
     /// needs them looks them up; all watchers of the batch share them.
     specs: Arc<OnceLock<Specs>>,
+    /// The encodings of the events, if several watchers get this batch.
+    encodings: Option<Arc<Mutex<BTreeMap<EventForm, Bytes>>>>,
+}
+
+/// An event of a batch, in one of the two forms that watchers get.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EventForm {
+    pub revision: Revision,
+    /// The index of the event in its group.
+    pub index: usize,
+    pub shows_token: bool,
 }
 
 impl EventBatch {
@@ -97,8 +109,16 @@ impl EventBatch {
         events_of(&self.batch)
     }
 
-    fn new(batch: Batch) -> EventBatch {
-        EventBatch { batch, specs: Arc::default() }
+    pub fn new(batch: Batch, watchers: usize) -> EventBatch {
+        EventBatch { batch, specs: Arc::default(), encodings: (watchers > 1).then(Arc::default) }
+    }
+
+    /// Returns the encoding of an event. Only the first watcher that needs it runs `encode`.
+    pub fn encoded(&self, event: EventForm, encode: impl FnOnce() -> Bytes) -> Bytes {
+        match &self.encodings {
+            Some(encodings) => encodings.lock().entry(event).or_insert_with(encode).clone(),
+            None => encode(),
+        }
     }
 
     /// Returns the specs of the workers that hold the allocations in the batch. Only the first call
@@ -371,7 +391,7 @@ impl WatchState {
     /// watches of all users.
     fn queue_batch(&self, to: &BTreeSet<u64>, batch: Batch) -> Vec<u64> {
         let events = events_of(&batch);
-        let sent = EventBatch::new(batch);
+        let sent = EventBatch::new(batch, to.len());
         let mut slow = Vec::new();
         for id in to {
             let Some(watcher) = self.watchers.get(id) else { continue };
@@ -478,7 +498,7 @@ impl Subscription {
             return Err(WatchEnd::Slow);
         }
         if let Some(batch) = self.next_kept() {
-            return Ok(WatchMessage::EventBatch(EventBatch::new(batch)));
+            return Ok(WatchMessage::EventBatch(EventBatch::new(batch, 1)));
         }
         // The queue closes only after the reason was sent.
         let next = self.queue.recv().await.unwrap_or(Err(WatchEnd::Gap));
