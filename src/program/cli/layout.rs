@@ -13,6 +13,8 @@
 //!        unix:bob  5s
 //! ```
 
+use std::iter::from_fn;
+
 use clap::ValueEnum;
 use console::{Alignment, measure_text_width, pad_str, truncate_str};
 use itertools::Itertools as _;
@@ -79,7 +81,10 @@ pub enum Kind {
 struct Column {
     kind: Kind,
     title: String,
-    cells: Vec<String>,
+    /// One line for each row. A string for each cell would need several times the memory.
+    cells: String,
+    /// The width of the widest cell.
+    widest: usize,
     width: usize,
 }
 
@@ -88,6 +93,9 @@ pub struct Table<'a, T> {
     rows: Vec<&'a T>,
     columns: Vec<Column>,
 }
+
+/// The cells of a table, without the values that they were made of.
+pub struct Sheet(Vec<Column>);
 
 impl<'a, T> Table<'a, T> {
     pub fn of(rows: impl IntoIterator<Item = &'a T>) -> Self {
@@ -100,9 +108,13 @@ impl<'a, T> Table<'a, T> {
         title: &str,
         cell: impl Fn(&'a T) -> C,
     ) -> Self {
-        let cells = self.rows.iter().map(|row| printable(&cell(row).to_string())).collect_vec();
-        let width = cells.iter().map(|cell| measure_text_width(cell)).fold(title.len(), usize::max);
-        self.columns.push(Column { kind, title: title.into(), cells, width });
+        let (mut cells, mut widest) = (String::new(), 0);
+        for row in &self.rows {
+            let cell = printable(&cell(row).to_string());
+            widest = widest.max(measure_text_width(&cell));
+            cells.extend([&cell, "\n"]);
+        }
+        self.columns.push(Column { kind, title: title.into(), cells, widest, width: 0 });
         self
     }
 
@@ -114,44 +126,82 @@ impl<'a, T> Table<'a, T> {
 
     pub fn render(self, format: Format) -> String {
         match format {
-            Format::Csv => self.csv(),
+            Format::Csv => Sheet(self.columns).csv(),
             _ => self.render_within(format, format.width()),
         }
     }
 
-    pub fn render_within(mut self, format: Format, width: usize) -> String {
-        self.columns.retain(|column| column.is_shown(format));
-        self.columns.sort_by_key(|column| column.kind == Kind::Remark);
-        self.shrink_to(width);
-        let titles = self.columns.iter().map(|column| column.pad(&column.title));
-        let mut lines = vec![titles.collect::<String>()];
-        lines.extend((0..self.rows.len()).map(|row| self.row_text(row, width)));
-        if self.columns.iter().any(Column::is_cut) {
-            lines.push("(`-o wide` shows the text that … replaces)".into());
-        }
-        lines.iter().flat_map(|text| text.lines()).map(str::trim_end).join("\n")
+    pub fn render_within(self, format: Format, width: usize) -> String {
+        self.into_sheet(format).lines(width).join("\n")
+    }
+
+    /// Keeps only the cells that this format can show.
+    pub fn into_sheet(mut self, format: Format) -> Sheet {
+        self.columns.retain(|column| column.kind != Kind::Wide || format == Format::Wide);
+        Sheet(self.columns)
     }
 
     /// Formats the first row with a line `title: cell` for each cell that is not empty. Long lines
     /// are wrapped.
-    pub fn describe(mut self, format: Format) -> String {
-        self.columns.retain(|column| column.is_shown(format) && !column.cells[0].is_empty());
-        let width = self.columns.iter().map(|column| column.title.len() + 1).max().unwrap_or(0);
-        let line = |Column { title, cells, .. }: &Column| {
+    pub fn describe(self, format: Format) -> String {
+        let Sheet(columns) = self.into_sheet(format);
+        let cells =
+            columns.iter().filter_map(|column| Some((&column.title, column.cells().next()?)));
+        let cells = cells.filter(|(_, cell)| !cell.is_empty()).collect_vec();
+        let width = cells.iter().map(|(title, _)| title.len() + 1).max().unwrap_or(0);
+        let line = |(title, cell)| {
             let title = format!("{title}:");
-            wrap(&format!("{title:width$}{GAP}{}", cells[0]), WIDTH)
+            wrap(&format!("{title:width$}{GAP}{cell}"), WIDTH)
         };
-        self.columns.iter().map(line).join("\n")
+        cells.into_iter().map(line).join("\n")
+    }
+}
+
+impl Sheet {
+    /// Adds the rows of a sheet with the same columns.
+    pub fn append(mut self, other: Sheet) -> Sheet {
+        for (column, more) in self.0.iter_mut().zip_eq(other.0) {
+            column.cells += &more.cells;
+            column.widest = column.widest.max(more.widest);
+        }
+        self
+    }
+
+    /// Lays out the titles and the rows, one at a time. A row can have line breaks.
+    pub fn lines(&mut self, width: usize) -> impl Iterator<Item = String> {
+        self.0.retain(Column::is_shown);
+        self.0.sort_by_key(|column| column.kind == Kind::Remark);
+        self.shrink_to(width);
+
+        let columns = &self.0;
+        let titles = columns.iter().map(|column| column.pad(&column.title)).collect();
+        let rows = self.rows().map(move |cells| {
+            columns.iter().zip(cells).map(|(column, cell)| column.lay_out(cell, width)).collect()
+        });
+        let is_cut = columns.iter().any(Column::is_cut);
+        let hint = is_cut.then(|| "(`-o wide` shows the text that … replaces)".into());
+        let lines = [titles].into_iter().chain(rows).chain(hint);
+        lines.map(|text: String| text.lines().map(str::trim_end).join("\n"))
+    }
+
+    fn rows(&self) -> impl Iterator<Item = Vec<&str>> {
+        let mut columns = self.0.iter().map(Column::cells).collect_vec();
+        let rows = from_fn(move || columns.iter_mut().map(Iterator::next).collect());
+        rows.take_while(|cells: &Vec<_>| !cells.is_empty())
     }
 
     fn shrink_to(&mut self, width: usize) {
-        let total: usize = self.columns.iter().map(|column| column.width + GAP.len()).sum();
+        for column in &mut self.0 {
+            column.width = column.widest.max(column.title.len());
+        }
+
+        let total: usize = self.0.iter().map(|column| column.width + GAP.len()).sum();
         let mut excess = (total - GAP.len()).saturating_sub(width);
         for (kind, least) in SHRINK_ORDER {
             let can_shrink = |c: &&mut Column| c.kind == kind && c.width > least.max(c.title.len());
             while excess > 0
                 && let Some(widest) =
-                    self.columns.iter_mut().filter(can_shrink).max_by_key(|column| column.width)
+                    self.0.iter_mut().filter(can_shrink).max_by_key(|column| column.width)
             {
                 widest.width -= 1;
                 excess -= 1;
@@ -159,42 +209,36 @@ impl<'a, T> Table<'a, T> {
         }
     }
 
-    fn row_text(&self, row: usize, width: usize) -> String {
-        let mut text = String::new();
-        for column in &self.columns {
-            let cell = &column.cells[row];
-            let fits = measure_text_width(cell) <= column.width;
-            text += &match column.kind {
-                Kind::Name if !fits => format!("{cell}\n{}", column.pad("")),
-                Kind::Remark if !fits => column.wrap_remark(cell, width),
-                Kind::Remark => cell.clone(),
-                _ if cell.is_empty() && !column.title.is_empty() => column.pad("-"),
-                _ => column.pad(&truncate_str(cell, column.width, "…")),
-            };
-        }
-        text
-    }
-
     fn csv(&self) -> String {
-        let titles =
-            self.columns.iter().map(|c| c.title.to_lowercase().replace(' ', "_")).join(",");
-        let line = |row: usize| self.columns.iter().map(|c| csv_cell(&c.cells[row])).join(",");
-        [titles].into_iter().chain((0..self.rows.len()).map(line)).join("\n")
+        let titles = self.0.iter().map(|c| c.title.to_lowercase().replace(' ', "_")).join(",");
+        let rows = self.rows().map(|cells| cells.into_iter().map(csv_cell).join(","));
+        [titles].into_iter().chain(rows).join("\n")
     }
 }
 
 impl Column {
-    fn is_shown(&self, format: Format) -> bool {
-        match self.kind {
-            Kind::Wide => format == Format::Wide,
-            Kind::Remark | Kind::Optional => self.cells.iter().any(|cell| !cell.is_empty()),
-            _ => true,
-        }
+    fn cells(&self) -> impl Iterator<Item = &str> {
+        self.cells.split_terminator('\n')
+    }
+
+    fn is_shown(&self) -> bool {
+        self.widest > 0 || !matches!(self.kind, Kind::Remark | Kind::Optional)
     }
 
     fn is_cut(&self) -> bool {
-        matches!(self.kind, Kind::Elastic | Kind::Endpoint)
-            && self.cells.iter().any(|cell| measure_text_width(cell) > self.width)
+        matches!(self.kind, Kind::Elastic | Kind::Endpoint) && self.widest > self.width
+    }
+
+    fn lay_out(&self, cell: &str, table_width: usize) -> String {
+        let fits = self.widest <= self.width || measure_text_width(cell) <= self.width;
+        match self.kind {
+            Kind::Name if !fits => format!("{cell}\n{}", self.pad("")),
+            Kind::Remark if !fits => self.wrap_remark(cell, table_width),
+            Kind::Remark => cell.into(),
+            _ if cell.is_empty() && !self.title.is_empty() => self.pad("-"),
+            _ if fits => self.pad(cell),
+            _ => self.pad(&truncate_str(cell, self.width, "…")),
+        }
     }
 
     /// Lays out a remark that is wider than this column, which ends at `table_width`.

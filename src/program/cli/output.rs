@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 use std::num::NonZero;
 use std::sync::LazyLock;
 
@@ -43,8 +43,20 @@ pub fn try_emit_styled(text: &str) -> anyhow::Result<bool> {
     write_to(io::stdout().lock(), text)
 }
 
+/// Like [`emit`], for a long text that `write` produces piece by piece.
+pub fn emit_with(write: impl FnOnce(&mut LongOutput) -> io::Result<()>) -> anyhow::Result<()> {
+    let mut out = BufWriter::with_capacity(64 << 10, Escaping(io::stdout().lock()));
+    is_open(write(&mut out).and_then(|()| out.flush())).map(drop)
+}
+
+pub type LongOutput = BufWriter<Escaping<io::StdoutLock<'static>>>;
+
 fn write_to(mut out: impl Write, text: &str) -> anyhow::Result<bool> {
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+    is_open(out.write_all(text.as_bytes()).and_then(|()| out.flush()))
+}
+
+fn is_open(written: io::Result<()>) -> anyhow::Result<bool> {
+    match written {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
         written => Ok(written.map(|()| true)?),
     }

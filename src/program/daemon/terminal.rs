@@ -32,7 +32,13 @@ pub struct Escaping<W>(pub W);
 
 impl<W: Write> Write for Escaping<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.write_all(escape(&String::from_utf8_lossy(bytes), &['\n', '\t']).as_bytes())?;
+        // Unlike `all`, this loop is vectorised.
+        let is_plain = |all, byte: &u8| all & matches!(byte, b' '..=b'~' | b'\n');
+        if bytes.iter().fold(true, is_plain) {
+            self.0.write_all(bytes)?;
+        } else {
+            self.0.write_all(escape(&String::from_utf8_lossy(bytes), &['\n', '\t']).as_bytes())?;
+        }
         Ok(bytes.len())
     }
 

@@ -50,8 +50,13 @@ impl Selection {
     /// Returns the selected allocations that the caller can change. The cluster hides the tokens of
     /// the others.
     pub async fn changeable(&self, client: &Client) -> Result<Vec<v1::Allocation>> {
-        let found = self.clone().list(client, v1::ReadOptions::default()).await?;
-        Ok(found.into_iter().filter(|held| held.token != 0).collect())
+        let changeable = |mut page: Vec<v1::Allocation>| {
+            page.retain(|held| held.token != 0);
+            page.shrink_to_fit();
+            page
+        };
+        let pages = self.list_pages(client, v1::ReadOptions::default(), changeable).await?;
+        Ok(pages.into_iter().flatten().collect())
     }
 
     /// The arrays of these selected jobs whose later jobs the selection would have too.
@@ -99,21 +104,29 @@ impl Selection {
             && selector.is_ok_and(|selector| selector.matches(&labels.collect()))
     }
 
-    /// Returns the selected allocations, sorted by name. It is an error if the worker does not
-    /// exist.
-    pub async fn list(self, client: &Client, read: v1::ReadOptions) -> Result<Vec<v1::Allocation>> {
+    /// Converts each page of the selected allocations, which are sorted by name. It is an error if
+    /// the worker does not exist.
+    pub async fn list_pages<T>(
+        &self,
+        client: &Client,
+        read: v1::ReadOptions,
+        convert: impl Fn(Vec<v1::Allocation>) -> T,
+    ) -> Result<Vec<T>> {
         let request = v1::ListRequest {
             worker: self.worker.clone().unwrap_or_default(),
-            selector: self.selector.unwrap_or_default(),
+            selector: self.selector.clone().unwrap_or_default(),
             phase: self.phase.unwrap_or_default().into(),
-            name_prefix: self.prefix.unwrap_or_default(),
+            name_prefix: self.prefix.clone().unwrap_or_default(),
             port: self.port.unwrap_or_default(),
             mine: self.mine,
             read: Some(read),
             ..Default::default()
         };
-        let mut found = client.list(request).await?.items;
-        found.retain(|held| is_owner(self.owner.as_deref(), &held.owner));
+        let selected = |mut page: Vec<v1::Allocation>| {
+            page.retain(|held| is_owner(self.owner.as_deref(), &held.owner));
+            (!page.is_empty()).then(|| convert(page))
+        };
+        let found = client.list_pages(request, selected).await?.items;
 
         // Distinguish a worker without allocations from one that does not exist.
         if let (Some(worker), []) = (&self.worker, found.as_slice()) {

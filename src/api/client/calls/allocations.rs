@@ -244,10 +244,23 @@ impl Client {
         request: v1::ListRequest,
         convert: fn(v1::Allocation) -> T,
     ) -> Result<Listing<T>> {
+        self.list_pages(request, move |page| page.into_iter().map(convert)).await
+    }
+
+    /// Like [`Client::list_map`], but `convert` gets a whole page, and returns any number of items.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::list`].
+    pub async fn list_pages<I: IntoIterator>(
+        &self,
+        request: v1::ListRequest,
+        convert: impl Fn(Vec<v1::Allocation>) -> I,
+    ) -> Result<Listing<I::Item>> {
         self.all_pages(async |page_token| {
             let request = v1::ListRequest { page_token, ..request.clone() };
             let page = self.call(methods::LIST, request).await?;
-            let items = page.allocations.into_iter().map(convert).collect();
+            let items = convert(page.allocations).into_iter().collect();
             Ok((items, page.next_page_token, page.revision))
         })
         .await

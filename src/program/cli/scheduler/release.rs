@@ -186,7 +186,7 @@ struct ReleasedMany {
 async fn release_selected(client: &Client, args: &Args, format: Format) -> anyhow::Result<()> {
     let found = args.selection.to_selection(false).changeable(client).await?;
     if args.dry_run {
-        return list::print(format, &found);
+        return list::print(format, found);
     }
     if found.is_empty() {
         return Err(nothing_selected());

@@ -222,15 +222,14 @@ async fn fetch(client: &Client, name: Option<&str>) -> Result<Overview, ClientEr
     let worker = || name.unwrap_or_default().to_string();
     let queued = v1::ListQueueRequest { worker: worker(), selections: true, ..Default::default() };
     // A large cluster has far more allocations than GPUs.
-    let if_on_gpu = |held: v1::Allocation| (!held.gpus.is_empty()).then(|| Box::new(held));
+    let on_gpus = |page: Vec<v1::Allocation>| page.into_iter().filter(|held| !held.gpus.is_empty());
     let (allocations, usage, queue) = tokio::try_join!(
-        client.list_map(v1::ListRequest { worker: worker(), ..Default::default() }, if_on_gpu),
+        client.list_pages(v1::ListRequest { worker: worker(), ..Default::default() }, on_gpus),
         client.worker_usage(v1::ListUsageRequest { worker: worker(), ..Default::default() }),
         client.queue(queued),
     )?;
     let waiting = queue.items.into_iter().filter(|request| request.gpus > 0).collect();
-    let allocations = allocations.items.into_iter().flatten().map(|held| *held).collect_vec();
-    Ok(Overview { gpus: join(&workers, &allocations, &usage.items), waiting })
+    Ok(Overview { gpus: join(&workers, &allocations.items, &usage.items), waiting })
 }
 
 fn join(

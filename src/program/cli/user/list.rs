@@ -1,12 +1,17 @@
 //! `portwarden list`: lists allocations. `release`, `stop` and `update` use the same selection.
 
+use std::io::Write as _;
+
 use portwarden_proto::v1;
 use portwarden_proto::v1::Phase::{Bound, Lingering, Reserved};
 use portwarden_table::WorkerName;
 use portwarden_user::Selection;
+use prost::Message as _;
+use serde::ser::{SerializeSeq as _, Serializer as _};
 
 use crate::globals::Globals;
 use crate::layout::Kind::Wide;
+use crate::layout::Sheet;
 use crate::output::Format;
 use crate::{output, parse};
 
@@ -81,14 +86,51 @@ impl SelectionFlags {
     }
 }
 
+/// A decoded allocation takes about 2 KiB. So this keeps each page in a smaller form, until it has
+/// all of them: the listing can start over, and must not wait for a slow reader of the output.
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let read = v1::ReadOptions { stale: args.stale, min_revision: args.min_revision };
-    let found = args.selection.to_selection(args.mine).list(&globals.client()?, read).await?;
-    print(globals.output, &found)
+    let (client, format) = (globals.client()?, globals.output);
+    let selection = args.selection.to_selection(args.mine);
+    if format == Format::Json {
+        print_json(selection.list_pages(&client, read, encode).await?)
+    } else {
+        let pages = selection.list_pages(&client, read, |page| sheet(format, &page)).await?;
+        print_table(format, pages.into_iter().fold(sheet(format, &[]), Sheet::append))
+    }
 }
 
-pub(crate) fn print(format: Format, allocations: &[v1::Allocation]) -> anyhow::Result<()> {
-    let json: Vec<_> = allocations.iter().map(output::Allocation).collect();
-    let table = || output::allocations(allocations).column(Wide, "UID", |a| &a.uid).render(format);
-    output::print(format, &json, table)
+pub(crate) fn print(format: Format, allocations: Vec<v1::Allocation>) -> anyhow::Result<()> {
+    match format {
+        Format::Json => print_json(vec![encode(allocations)]),
+        _ => print_table(format, sheet(format, &allocations)),
+    }
+}
+
+fn encode(allocations: Vec<v1::Allocation>) -> Vec<u8> {
+    v1::ListResponse { allocations, ..Default::default() }.encode_to_vec()
+}
+
+fn sheet(format: Format, allocations: &[v1::Allocation]) -> Sheet {
+    output::allocations(allocations).column(Wide, "UID", |a| &a.uid).into_sheet(format)
+}
+
+fn print_json(pages: Vec<Vec<u8>>) -> anyhow::Result<()> {
+    output::emit_with(|out| {
+        let mut serializer = serde_json::Serializer::pretty(&mut *out);
+        let mut array = serializer.serialize_seq(None)?;
+        for page in pages {
+            for allocation in &v1::ListResponse::decode(page.as_slice())?.allocations {
+                array.serialize_element(&output::Allocation(allocation))?;
+            }
+        }
+        array.end()?;
+        writeln!(out)
+    })
+}
+
+fn print_table(format: Format, mut sheet: Sheet) -> anyhow::Result<()> {
+    output::emit_with(|out| {
+        sheet.lines(format.width()).try_for_each(|line| writeln!(out, "{line}"))
+    })
 }
