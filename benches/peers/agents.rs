@@ -67,7 +67,7 @@ impl Nodes {
         let resident_mib = (0..3).map(resident).collect::<Result<_, _>>()?;
         let mut allocations = Vec::new();
         for callers in [1, effort.clients_max.min(64)] {
-            let report = ours.drive("allocate", callers, effort).await?;
+            let report = ours.drive("allocate", callers, effort).await?.report;
             ensure!(report.errors == 0, "a call has failed: {:?}", report.example_error);
             allocations.push(report);
         }

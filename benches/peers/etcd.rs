@@ -214,6 +214,10 @@ impl Etcd {
         self.nodes[at].pid()
     }
 
+    pub fn pids(&self) -> [u32; 3] {
+        [0, 1, 2].map(|at| self.pid(at))
+    }
+
     pub fn kill(&mut self, at: usize) {
         self.nodes[at].kill();
     }

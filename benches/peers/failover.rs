@@ -125,7 +125,6 @@ async fn measure_etcd(etcd: &mut Etcd, loss: Loss) -> anyhow::Result<f64> {
 /// Measures how leader moves affect callers that write continuously, compared with an equally long
 /// period without moves.
 pub async fn move_leader(ours: &Ours, times: u32) -> anyhow::Result<LeaderMove> {
-    ours.client()?.worker_register(WORKER, worker()).await?;
     let stays = under_load(ours, async {
         tokio::time::sleep(BETWEEN_MOVES * (times + 1)).await;
         Ok(())
@@ -158,17 +157,18 @@ pub async fn move_leader(ours: &Ours, times: u32) -> anyhow::Result<LeaderMove> 
 
 /// The requests of all callers during a measurement.
 #[derive(Debug, Default)]
-struct LoadStats {
+pub struct LoadStats {
     requests: u64,
     failed: u64,
-    longest_us: u64,
+    pub longest_us: u64,
 }
 
 /// Runs `work` while callers write, and returns its result and their statistics.
-async fn under_load<T>(
+pub async fn under_load<T>(
     ours: &Ours,
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<(T, LoadStats)> {
+    ours.client()?.worker_register(WORKER, worker()).await?;
     let stop = Arc::new(AtomicBool::new(false));
     let mut callers = Vec::new();
     for caller in 0..MOVE_CALLERS {

@@ -7,6 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
+use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper_util::rt::TokioIo;
@@ -30,6 +31,15 @@ impl Connection {
         // The task ends when `sender` is dropped.
         tokio::spawn(connection);
         Ok(Connection { address: address.into(), sender })
+    }
+
+    /// Starts a watch of portwarden, and returns its server-sent events.
+    pub async fn watch(mut self) -> anyhow::Result<Incoming> {
+        let request = Request::get("/portwarden.v1.Allocator/Watch").header(HOST, &self.address);
+        self.sender.ready().await?;
+        let response = self.sender.send_request(request.body(Full::default())?).await?;
+        anyhow::ensure!(response.status().is_success(), "Watch: {}", response.status());
+        Ok(response.into_body())
     }
 
     async fn call<T: DeserializeOwned>(&mut self, path: &str, body: &Value) -> Result<T, String> {

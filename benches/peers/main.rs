@@ -6,21 +6,25 @@
 //!
 //! 1. The rates and latencies of [`WORKLOADS`]. In each round, each workload runs for a few
 //!    seconds.
-//! 2. The loss of a leader ([`failover`]), also beside slow disks ([`slow_disks`]).
+//! 2. The loss of a leader ([`failover`]), also beside slow disks ([`slow_disks`]), and needless
+//!    elections ([`overload`]).
 //! 3. The latency with a delay between the nodes ([`network`]).
 //! 4. The start of a job, the hand-over between jobs, and an array ([`jobs`]).
 //! 5. A cluster with many agents ([`agents`]), and one with a long queue ([`queue`]).
 //! 6. The cost of `Reconcile` at rest ([`services`]).
+//! 7. Many watchers, and queries and listings of a large table ([`interfaces`]).
 
 mod agents;
 mod bare;
 mod delay;
 mod etcd;
 mod failover;
+mod interfaces;
 mod jobs;
 mod json;
 mod network;
 mod ours;
+mod overload;
 mod postgres;
 mod processes;
 mod queue;
@@ -47,6 +51,7 @@ use self::etcd::Etcd;
 use self::failover::Loss;
 use self::ours::Ours;
 use self::postgres::Postgres;
+use self::processes::processor_seconds;
 use self::report::Results;
 
 /// Compare portwarden with other systems, in alternating rounds
@@ -114,8 +119,17 @@ impl Args {
 }
 
 /// The parts of a run besides the workloads.
-const PARTS: [&str; 7] =
-    ["failover", "slow-disks", "network", "jobs", "agents", "queue", "services"];
+const PARTS: &[&str] = &[
+    "failover",
+    "slow-disks",
+    "overload",
+    "network",
+    "jobs",
+    "agents",
+    "queue",
+    "services",
+    "interfaces",
+];
 
 /// The size of a run.
 struct Effort {
@@ -128,6 +142,8 @@ struct Effort {
     failovers: u32,
     /// The durations of a sync, for the failovers beside slow disks.
     slow_syncs_ms: &'static [u32],
+    /// The loads under which the needless elections are counted.
+    busy_threads_per_core: &'static [usize],
     /// The calls of each caller in a round with a delay between the nodes.
     network_calls: usize,
     /// The jobs that each system starts in a round, one at a time.
@@ -138,6 +154,11 @@ struct Effort {
     array_jobs: usize,
     agents: u32,
     queue_workers: usize,
+    watchers: usize,
+    /// The events that each watcher gets in a round.
+    watched_events: usize,
+    /// The numbers of allocations in which the queries and listings are measured.
+    table_sizes: &'static [usize],
 }
 
 const FULL: Effort = Effort {
@@ -147,12 +168,16 @@ const FULL: Effort = Effort {
     workers: 1000,
     failovers: 15,
     slow_syncs_ms: &[500, 1000, 2000],
+    busy_threads_per_core: &[50, 150, 300],
     network_calls: 30,
     starts: 20,
     jobs: 40,
     array_jobs: 200,
     agents: 5000,
     queue_workers: 10_000,
+    watchers: 200,
+    watched_events: 4000,
+    table_sizes: &[100_000, 1_000_000],
 };
 const QUICK: Effort = Effort {
     rounds: 3,
@@ -161,6 +186,7 @@ const QUICK: Effort = Effort {
     network_calls: 9,
     starts: 10,
     jobs: 16,
+    table_sizes: &[100_000],
     ..FULL
 };
 /// The second round and failover find names and uids that cannot be used again.
@@ -171,12 +197,16 @@ const CHECK: Effort = Effort {
     workers: 10,
     failovers: 2,
     slow_syncs_ms: &[20],
+    busy_threads_per_core: &[1],
     network_calls: 2,
     starts: 1,
     jobs: 5,
     array_jobs: 5,
     agents: 16,
     queue_workers: 32,
+    watchers: 2,
+    watched_events: 5,
+    table_sizes: &[20],
 };
 
 /// With three calls, a caller allocates, releases, and allocates again.
@@ -185,12 +215,40 @@ const WARM_UP: Duration = Duration::from_millis(500);
 /// Pause after each workload, in which the disk writes the remaining data.
 const REST: Duration = Duration::from_millis(250);
 
+/// The result of a workload in one round.
+struct Round {
+    report: Report,
+    /// The processor time of all servers for one operation.
+    processor_us: Option<f64>,
+}
+
 impl Effort {
     async fn drive(&self, name: &str, callers: Vec<Box<dyn Caller>>) -> anyhow::Result<Report> {
-        let Some(duration) = self.duration else { return check(name, callers).await };
-        let report = load::drive(name, callers, WARM_UP, async { sleep(duration).await }).await;
+        Ok(self.drive_at(&[], name, callers).await?.report)
+    }
+
+    /// Also measures the processor time of the servers with these process ids.
+    async fn drive_at(
+        &self,
+        servers: &[u32],
+        name: &str,
+        callers: Vec<Box<dyn Caller>>,
+    ) -> anyhow::Result<Round> {
+        let Some(duration) = self.duration else {
+            return Ok(Round { report: check(name, callers).await?, processor_us: None });
+        };
+
+        let used = || servers.iter().copied().map(processor_seconds).sum::<anyhow::Result<f64>>();
+        let mut seconds = Ok(0.0);
+        let over = async {
+            let before = used();
+            sleep(duration).await;
+            seconds = before.and_then(|before| Ok(used()? - before));
+        };
+        let report = load::drive(name, callers, WARM_UP, over).await?;
         sleep(REST).await;
-        report
+        let processor_us = seconds? * 1e6 / report.operations as f64;
+        Ok(Round { report, processor_us: (!servers.is_empty()).then_some(processor_us) })
     }
 }
 
@@ -401,6 +459,10 @@ async fn measure_parts(args: &Args, dir: &Path, results: &mut Results) -> anyhow
     if args.wants("slow-disks") {
         results.slow_disks = slow_disks::measure(&args.binary, dir, &effort).await?;
     }
+    if args.wants("overload") {
+        let ours = Ours::start(&args.binary, &dir.join("overload"), effort.workers).await?;
+        results.overload = overload::measure(&ours, &effort).await?;
+    }
     if args.wants("network") {
         results.network = network::measure(&args.binary, dir, &effort).await?;
     }
@@ -420,6 +482,10 @@ async fn measure_parts(args: &Args, dir: &Path, results: &mut Results) -> anyhow
         let ours = Ours::start(&args.binary, &dir.join("services"), effort.workers).await?;
         results.services = services::measure(&ours, &effort).await?;
     }
+    if args.wants("interfaces") {
+        let ours = Ours::start(&args.binary, &dir.join("interfaces"), effort.workers).await?;
+        results.interfaces = interfaces::measure(&ours, &effort).await?;
+    }
     Ok(())
 }
 
@@ -432,25 +498,30 @@ async fn compare_servers(args: &Args, dir: &Path, results: &mut Results) -> anyh
     let postgres = Postgres::start(dir).await?;
     let bare = BareCluster::start(dir).await?;
 
-    let mut measured: Vec<Vec<Report>> = workloads.iter().map(|_| Vec::new()).collect();
+    let mut measured: Vec<Vec<Round>> = workloads.iter().map(|_| Vec::new()).collect();
     for round in 0..rounds {
         results.probe(dir)?;
         for (workload, reports) in in_turns(round, workloads.iter().zip(&mut measured)) {
             let Workload { system, name, clients, .. } = **workload;
             let clients = clients.min(effort.clients_max);
-            let report = match (system, name) {
+            let measured = match (system, name) {
                 ("portwarden", "json-allocate" | "json-get") => {
                     ours.drive_json(name, clients, &effort).await?
                 }
                 ("portwarden", _) => ours.drive(name, clients, &effort).await?,
                 ("python", _) => ours.drive_python(name, clients, &effort).await?,
                 ("etcd", "json-put" | "json-get") => {
-                    effort.drive(name, etcd.json_callers(name, clients).await?).await?
+                    effort
+                        .drive_at(&etcd.pids(), name, etcd.json_callers(name, clients).await?)
+                        .await?
                 }
-                ("etcd", _) => effort.drive(name, etcd.callers(name, clients).await?).await?,
-                ("bare", _) => effort.drive(name, bare.callers(name, clients)?).await?,
-                _ => effort.drive(name, postgres.callers(name, clients).await?).await?,
+                ("etcd", _) => {
+                    effort.drive_at(&etcd.pids(), name, etcd.callers(name, clients).await?).await?
+                }
+                ("bare", _) => effort.drive_at(&[], name, bare.callers(name, clients)?).await?,
+                _ => effort.drive_at(&[], name, postgres.callers(name, clients).await?).await?,
             };
+            let report = &measured.report;
             eprintln!(
                 "round {}/{rounds} {system:>10} {name:<13} {clients:>4} clients {:>9.0}/s \
                  p50 {:.2} ms p99 {:.2} ms{}",
@@ -460,7 +531,7 @@ async fn compare_servers(args: &Args, dir: &Path, results: &mut Results) -> anyh
                 report.latency["all"].p99_ms,
                 report.example_error.as_ref().map(|e| format!(", error: {e}")).unwrap_or_default(),
             );
-            reports.push(report);
+            reports.push(measured);
         }
     }
     for (workload, reports) in workloads.iter().zip(measured) {

@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use portwarden_client::{Client, Options};
-use portwarden_loadgen::load::{Caller, Report};
+use portwarden_loadgen::load::Caller;
 use portwarden_loadgen::workload::{Args, Bench, Workload, leader_first};
 use portwarden_proto::v1;
 use portwarden_runner::node::{Node, PEER_PORT, loopback_addresses};
 use rustix::process::Signal;
 
-use super::Effort;
 use super::delay::Proxies;
 use super::json::{self, Connection};
-use super::processes::{end_with_parent, output};
+use super::processes::{end_with_parent, output, processor_seconds};
+use super::{Effort, Round};
 
 pub const MIB: f64 = 1_048_576.0;
 /// The port of the proxy in front of a node.
@@ -96,19 +96,20 @@ impl Ours {
         self.nodes()[at].process().pid()
     }
 
-    fn stat(&self, at: usize) -> anyhow::Result<procfs::process::Stat> {
-        Ok(procfs::process::Process::new(self.pid(at) as i32)?.stat()?)
+    pub fn pids(&self) -> [u32; 3] {
+        [0, 1, 2].map(|at| self.pid(at))
     }
 
-    /// The processor time that a node has used so far.
-    fn cpu_seconds(&self, at: usize) -> anyhow::Result<f64> {
-        let stat = self.stat(at)?;
-        Ok((stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64)
+    /// A command of the measured program, as a client of this cluster.
+    pub fn command(&self, words: &str) -> Command {
+        let mut command = Command::new(&self.binary);
+        command.args(words.split(' ')).env("PORTWARDEN_ENDPOINTS", self.endpoints().join(","));
+        command
     }
 
     /// The processor use of each node until `over` resolves, in percent of one core.
     pub async fn cpu_percent(&self, over: impl Future<Output = ()>) -> anyhow::Result<Vec<f64>> {
-        let used = || (0..3).map(|at| self.cpu_seconds(at)).collect::<anyhow::Result<Vec<_>>>();
+        let used = || self.pids().into_iter().map(processor_seconds).collect::<Result<Vec<_>, _>>();
         let (before, began) = (used()?, Instant::now());
         over.await;
         let seconds = began.elapsed().as_secs_f64();
@@ -116,7 +117,8 @@ impl Ours {
     }
 
     pub fn resident_bytes(&self, at: usize) -> anyhow::Result<f64> {
-        Ok((self.stat(at)?.rss * procfs::page_size()) as f64)
+        let stat = procfs::process::Process::new(self.pid(at) as i32)?.stat()?;
+        Ok((stat.rss * procfs::page_size()) as f64)
     }
 
     pub fn client(&self) -> anyhow::Result<Client> {
@@ -232,11 +234,11 @@ impl Ours {
     }
 
     /// Measures a workload with the Rust client.
-    pub async fn drive(&self, name: &str, clients: u32, effort: &Effort) -> anyhow::Result<Report> {
+    pub async fn drive(&self, name: &str, clients: u32, effort: &Effort) -> anyhow::Result<Round> {
         let (callers, left) = self.callers(name, clients).await?;
-        let report = effort.drive(name, callers).await?;
+        let round = effort.drive_at(&self.pids(), name, callers).await?;
         self.clean_up(left).await?;
-        Ok(report)
+        Ok(round)
     }
 
     /// Measures `json-allocate` or `json-get` at the leader, on the same workers and allocations as
@@ -246,7 +248,7 @@ impl Ours {
         name: &str,
         clients: u32,
         effort: &Effort,
-    ) -> anyhow::Result<Report> {
+    ) -> anyhow::Result<Round> {
         // Without callers, the workload for gRPC only creates its workers and allocations.
         let is_read = name == "json-get";
         let (_, left) = self.callers(if is_read { "get" } else { "allocate" }, 0).await?;
@@ -265,9 +267,9 @@ impl Ours {
             });
         }
 
-        let report = effort.drive(name, callers).await?;
+        let round = effort.drive_at(&self.pids(), name, callers).await?;
         self.clean_up(left).await?;
-        Ok(report)
+        Ok(round)
     }
 
     /// Measures the workload `allocate` with the Python client of this tree. `api` is `sync` or
@@ -277,7 +279,7 @@ impl Ours {
         api: &str,
         clients: u32,
         effort: &Effort,
-    ) -> anyhow::Result<Report> {
+    ) -> anyhow::Result<Round> {
         let (_, left) = self.callers("allocate", 0).await?;
         let seconds = effort.duration.unwrap_or_default().as_secs_f64();
         let mut python = Command::new("python3");
@@ -286,6 +288,6 @@ impl Ours {
         python.args([self.workers.to_string(), clients.to_string(), seconds.to_string()]);
         let report = serde_json::from_str(&output(&mut python)?)?;
         self.clean_up(left).await?;
-        Ok(report)
+        Ok(Round { report, processor_us: None })
     }
 }

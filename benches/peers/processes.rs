@@ -33,6 +33,12 @@ pub fn end_with_parent(command: &mut Command, signal: Signal) -> &mut Command {
     command.process_group(0)
 }
 
+/// The processor time that a process has used so far.
+pub fn processor_seconds(pid: u32) -> anyhow::Result<f64> {
+    let stat = procfs::process::Process::new(pid as i32)?.stat()?;
+    Ok((stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64)
+}
+
 /// Finds ports on which no process listens at the moment.
 pub fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
     let listeners: Vec<_> =

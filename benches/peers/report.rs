@@ -12,14 +12,16 @@ use itertools::Itertools as _;
 use portwarden_loadgen::load::Report;
 use serde::Serialize;
 
-use super::Workload;
 use super::agents::Agents;
 use super::failover::LeaderMove;
+use super::interfaces::Figure;
 use super::jobs::Jobs;
 use super::network::Latency;
+use super::overload::Overload;
 use super::queue::Queue;
 use super::services::ServiceRates;
 use super::slow_disks::{SERVED_WITHIN, Slow, SlowFailover};
+use super::{Round, Workload};
 
 /// The name of a ratio, and the two series that it divides. A series has one value for each round.
 /// The name of a workload alone stands for its rate.
@@ -62,6 +64,14 @@ const SUMMARY: &[(&str, Ratio)] = &[
     (
         "the same with the callers spread over the nodes",
         ("get_spread_vs_etcd_256", "portwarden/get-spread@256", "etcd/get-spread@256"),
+    ),
+    (
+        "processor time of the nodes for a unary allocation, 256 clients, against etcd's put",
+        ("allocate_cpu_vs_etcd_256", "portwarden/allocate@256 cpu", "etcd/put@256 cpu"),
+    ),
+    (
+        "the same for a linearizable read at the leader",
+        ("get_cpu_vs_etcd_256", "portwarden/get@256 cpu", "etcd/get@256 cpu"),
     ),
     (
         "rate of allocations with JSON, 64 clients, against etcd's JSON gateway",
@@ -183,11 +193,13 @@ pub struct Results {
     pub stopped_ms: Failovers,
     pub leader_move: LeaderMove,
     pub slow_disks: Vec<SlowFailover>,
+    pub overload: Vec<Overload>,
     pub network: Vec<Latency>,
     pub jobs: Vec<Jobs>,
     pub agents: Option<Agents>,
     pub queue: Option<Queue>,
     pub services: Vec<ServiceRates>,
+    pub interfaces: Vec<Figure>,
     #[serde(skip)]
     series: BTreeMap<String, Vec<f64>>,
     /// Each ratio is computed for each round. This is the median over the rounds.
@@ -208,6 +220,8 @@ pub struct Summary {
     /// Medians of the latency over the rounds. In batches, a call has many commands.
     pub p50_ms: f64,
     pub p99_ms: f64,
+    /// The processor time of all nodes for one operation, for portwarden and etcd.
+    pub processor_us: Option<f64>,
     pub errors: u64,
     pub example_error: Option<String>,
 }
@@ -224,11 +238,16 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
+fn processor_us(rounds: &[Round]) -> Option<Vec<f64>> {
+    rounds.iter().map(|round| round.processor_us).collect()
+}
+
 impl Summary {
-    fn of(workload: &Workload, reports: &[Report]) -> Summary {
+    fn of(workload: &Workload, rounds: &[Round]) -> Summary {
         let Workload { system, name: workload, clients, what } = *workload;
+        let reports = rounds.iter().map(|round| &round.report).collect_vec();
         let rates = || reports.iter().map(|report| report.operations_per_second);
-        let latency = |at: fn(&Report) -> f64| median(reports.iter().map(at));
+        let latency = |at: fn(&Report) -> f64| median(reports.iter().copied().map(at));
         Summary {
             system: system.into(),
             workload: workload.into(),
@@ -240,6 +259,7 @@ impl Summary {
             ports_per_second: latency(|report| report.ports_per_second),
             p50_ms: latency(|report| report.latency["all"].p50_ms),
             p99_ms: latency(|report| report.latency["all"].p99_ms),
+            processor_us: processor_us(rounds).map(median),
             errors: reports.iter().map(|report| report.errors).sum(),
             example_error: reports.iter().find_map(|report| report.example_error.clone()),
         }
@@ -276,10 +296,12 @@ impl Results {
     }
 
     /// Adds a workload, with its report of each round.
-    pub fn add(&mut self, workload: &Workload, reports: &[Report]) {
-        self.rows.push(Summary::of(workload, reports));
+    pub fn add(&mut self, workload: &Workload, rounds: &[Round]) {
+        self.rows.push(Summary::of(workload, rounds));
+        self.series.extend(processor_us(rounds).map(|us| (format!("{workload} cpu"), us)));
         let mut add = |suffix, value: fn(&Report) -> f64| {
-            self.series.insert(format!("{workload}{suffix}"), reports.iter().map(value).collect());
+            let values = rounds.iter().map(|round| value(&round.report));
+            self.series.insert(format!("{workload}{suffix}"), values.collect());
         };
         add("", |report| report.operations_per_second);
         add(" p50", |report| report.latency["all"].p50_ms);
@@ -335,10 +357,15 @@ impl Results {
             ),
             self.failovers_text(),
             slow_disks_text(&self.slow_disks),
+            overload_text(&self.overload),
             network_text(&self.network),
             self.agents.as_ref().and_then(agents_text),
             self.queue.as_ref().and_then(queue_text),
             services_text(&self.services),
+            table(
+                "interface | value (min–max)",
+                self.interfaces.iter().map(|it| format!("{} | {}", it.what, spread(&it.rounds, 2))),
+            ),
         ];
         sections.into_iter().flatten().join("\n\n")
     }
@@ -347,11 +374,14 @@ impl Results {
         let rows = self.rows.iter().map(|row| {
             let Summary { system, workload, clients, p50_ms, p99_ms, errors, .. } = row;
             let rate = spread(&[row.min_per_second, row.median_per_second, row.max_per_second], 0);
+            let us = row.processor_us.map_or("-".into(), |us| format!("{us:.1}"));
             format!(
-                "{system} | {workload} | {clients} | {rate} | {p50_ms:.2} | {p99_ms:.2} | {errors}"
+                "{system} | {workload} | {clients} | {rate} | {p50_ms:.2} | {p99_ms:.2} | {us} | \
+                 {errors}"
             )
         });
-        let head = "system | workload | clients | per second (min–max) | p50 ms | p99 ms | errors";
+        let head = "system | workload | clients | per second (min–max) | p50 ms | p99 ms | \
+                    processor µs | errors";
         Some(format!(
             "{}\n\nAn fdatasync of 4 KiB takes {:.2} ms.",
             table(head, rows)?,
@@ -463,6 +493,13 @@ fn slow_disks_text(rows: &[SlowFailover]) -> Option<String> {
     });
     let table = table("slow disks | sync | portwarden, s | etcd, s", rows)?;
     Some(format!("From a killed leader to the next write, in each round:\n\n{table}"))
+}
+
+fn overload_text(rows: &[Overload]) -> Option<String> {
+    let rows = rows.iter().map(|Overload { busy_threads, seconds, elections, longest_call_ms }| {
+        format!("{busy_threads} | {seconds:.0} | {elections} | {longest_call_ms:.0}")
+    });
+    table("busy threads | seconds | needless elections | longest call, ms", rows)
 }
 
 fn network_text(rows: &[Latency]) -> Option<String> {
