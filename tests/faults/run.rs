@@ -278,6 +278,11 @@ impl Run {
         self.recorder.put(|at| Record::Healed { at });
         self.heal().await?;
         self.recorder.put(|at| Record::Available { at });
+        let witnessed = |at| self.rig.metric(at, "portwarden_witnessed_read_rounds_total");
+        let witnessed: f64 = self.rig.running().into_iter().filter_map(witnessed).sum();
+        println!(
+            "rounds of reads with a witness, since the last start of each node: {witnessed:.0}"
+        );
         if let Some(site) = &mut self.rig.site {
             site.stop_instances();
         }

@@ -49,6 +49,7 @@ mod invariants;
 mod jobs;
 mod links;
 mod log;
+mod metrics;
 mod moves;
 mod nemesis;
 mod notebooks;

@@ -29,6 +29,13 @@ pub fn value(host: &str, name: &str) -> Option<f64> {
     counters.chain(gauges).reduce(|sum, value| sum + value)
 }
 
+/// Returns the sum of a counter over all hosts.
+pub fn total(name: &str) -> u64 {
+    let counters = COUNTERS.lock();
+    let named = counters.iter().filter(|((_, key), _)| key.name() == name);
+    named.map(|(_, count)| count.load(Ordering::Relaxed)).sum()
+}
+
 fn values(series: &Series, host: &str, name: &str) -> Vec<u64> {
     series
         .lock()

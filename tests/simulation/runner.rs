@@ -70,6 +70,8 @@ pub struct Summary {
     refused: usize,
     unknown: usize,
     revisions: u64,
+    /// The rounds of reads that one witness has confirmed (decision 44).
+    witnessed: u64,
     /// The simulated duration.
     simulated: Duration,
     /// The processor time.
@@ -99,6 +101,7 @@ pub fn run_one(args: &Args, seed: u64) -> ExitCode {
         refused: report.refused,
         unknown: report.unknown,
         revisions: outcome.revisions,
+        witnessed: crate::metrics::total("portwarden_witnessed_read_rounds_total"),
         simulated: outcome.simulated,
         took: entropy::processor_time() - began,
         trace: outcome.trace,
@@ -127,6 +130,7 @@ pub fn simulate_this_process(seed: u64) {
     entropy::start_simulation(seed);
     portwarden_util::disable_blocking_threads();
     portwarden_storage::set_exit_handler(world::exit);
+    crate::metrics::record();
 }
 
 pub fn data_dir() -> tempfile::TempDir {
@@ -182,6 +186,7 @@ struct Total {
     found: u64,
     ok: usize,
     unknown: usize,
+    witnessed: u64,
     simulated: Duration,
     took: Duration,
 }
@@ -236,6 +241,7 @@ impl Total {
             Ok(summary) => {
                 self.ok += summary.ok;
                 self.unknown += summary.unknown;
+                self.witnessed += summary.witnessed;
                 self.simulated += summary.simulated;
                 self.took += summary.took;
                 summary.show(seed);
@@ -256,9 +262,10 @@ impl Total {
     }
 
     fn show(&self, elapsed: Duration) {
-        let Total { runs, found, ok, unknown, simulated, took } = self;
+        let Total { runs, found, ok, unknown, witnessed, simulated, took } = self;
         let ratio = simulated.as_secs_f64() / took.as_secs_f64().max(1e-9);
         println!("ops: {ok} ok, {unknown} unknown");
+        println!("rounds of reads with a witness: {witnessed}");
         println!(
             "{runs} seeds in {:.1} s; simulated {:.0} s in {:.1} s of processor time: {ratio:.1} \
              to 1",

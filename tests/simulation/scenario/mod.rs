@@ -19,7 +19,6 @@
 mod calls;
 mod leases;
 mod membership;
-mod metrics;
 mod output;
 mod state;
 mod steps;
@@ -88,7 +87,6 @@ fn run_in_process(script: &Path) -> Result<(), Failed> {
 /// Runs a script, and ends the process. The nodes keep their data in the current directory.
 pub fn run_script(script: &Path) -> ! {
     output::record_log();
-    metrics::record();
     runner::simulate_this_process(seed());
 
     let mut runner = Runner::default();

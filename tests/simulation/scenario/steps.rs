@@ -15,8 +15,9 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::calls::{LAST_PORT, WORKER};
 use super::state::Scenario;
-use super::{Outcome, abort, metrics, output};
+use super::{Outcome, abort, output};
 use crate::cluster::{NodeState, Settings};
+use crate::metrics;
 use crate::world::HostId;
 use crate::world::net::Quality;
 
