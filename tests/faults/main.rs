@@ -19,8 +19,7 @@
 //! ([`machines`]).
 //!
 //! `scripts/faults` starts a run with arguments, and `cargo test` has two short ones:
-//! [`runs_have_no_violations`] and [`leader_crash`]. docs/internals/testing.md explains the faults
-//! and the results so far.
+//! [`runs_have_no_violations`] and [`leader_crash`]. docs/internals/testing.md explains the faults.
 
 mod changes;
 mod checker;

@@ -36,7 +36,7 @@
 //! Each seed runs in its own process, because libraries keep counters and caches for the whole
 //! process. `scripts/simulate` passes its arguments in the environment variable [`ARGUMENTS`].
 //! Without them this program behaves like a test binary of cargo. docs/internals/testing.md
-//! describes the simulation and its results so far.
+//! describes the simulation.
 
 mod background;
 mod backlog;
