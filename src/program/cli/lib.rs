@@ -267,6 +267,8 @@ fn execute(words: Vec<OsString>) -> u8 {
         Err(code) => return code,
     };
 
+    let is_scheduler =
+        matches!(&cli.command, Command::User(User::Jobs(args)) if args.is_scheduler());
     let runtime = match &cli.command {
         // This subcommand runs several nodes. A busy machine divides its time among threads, and
         // the share of one thread can be too small for the heartbeats of a whole cluster.
@@ -278,9 +280,7 @@ fn execute(words: Vec<OsString>) -> u8 {
         // These subcommands run a node or generate load, so they need all cores.
         Command::Operator(Operator::Up(_) | Operator::Serve(_))
         | Command::Trial(Trial::Bench(_)) => portwarden_util::runtime::build(),
-        Command::User(User::Jobs(args)) if args.is_scheduler() => {
-            tokio::runtime::Builder::new_current_thread().enable_all().build()
-        }
+        _ if is_scheduler => tokio::runtime::Builder::new_current_thread().enable_all().build(),
         // The one worker thread of a client renews leases even while the main thread blocks, for
         // example on a stderr that nobody reads.
         _ => tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build(),
@@ -289,7 +289,12 @@ fn execute(words: Vec<OsString>) -> u8 {
     match runtime {
         Ok(runtime) => {
             // The future is large, and each move would touch more pages of the stack.
-            let code = runtime.block_on(Box::pin(run(cli)));
+            let command = Box::pin(run(cli));
+            let code = if is_scheduler {
+                runtime.block_on(command)
+            } else {
+                portwarden_util::runtime::block_on(&runtime, command)
+            };
             runtime.shutdown_timeout(BLOCKING_WORK_TIMEOUT);
             portwarden_util::stderr::flush();
             code
