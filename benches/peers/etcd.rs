@@ -226,10 +226,6 @@ impl Etcd {
         self.nodes[at].pause();
     }
 
-    pub fn resume(&self, at: usize) {
-        self.nodes[at].resume();
-    }
-
     pub async fn restart(&mut self, at: usize) -> anyhow::Result<()> {
         self.nodes[at] = self.start_node(at)?;
         self.leader().await.map(drop)

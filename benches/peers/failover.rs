@@ -41,8 +41,8 @@ pub struct LeaderMove {
 pub enum Loss {
     /// The process is killed. The kernel closes its connections, so its peers notice it at once.
     Killed,
-    /// The process is suspended. Its peers notice it only by a timeout, as after a power or network
-    /// failure.
+    /// The process is suspended, and never continues. Its peers notice it only by a timeout, as
+    /// after a power failure.
     Stopped,
 }
 
@@ -90,11 +90,10 @@ async fn measure_portwarden(ours: &Ours, loss: Loss) -> anyhow::Result<f64> {
     for held in granted.allocations {
         client.release(&held.name, held.token).await?;
     }
-    match loss {
-        Loss::Killed => ours.restart(leader).await?,
-        Loss::Stopped => ours.resume(leader),
+    if loss == Loss::Stopped {
+        ours.kill(leader);
     }
-    ours.healthy().await?;
+    ours.restart(leader).await?;
     Ok(took)
 }
 
@@ -114,11 +113,10 @@ async fn measure_etcd(etcd: &mut Etcd, loss: Loss) -> anyhow::Result<f64> {
         sleep(AGAIN_AFTER).await; // an immediate refusal must not cause a busy loop
     }
     let took = millis(began);
-    match loss {
-        Loss::Killed => etcd.restart(leader).await?,
-        Loss::Stopped => etcd.resume(leader),
+    if loss == Loss::Stopped {
+        etcd.kill(leader);
     }
-    etcd.leader().await?;
+    etcd.restart(leader).await?;
     Ok(took)
 }
 

@@ -1,7 +1,8 @@
 //! Measures the interfaces whose cost could grow with the number of watchers or of allocations.
 
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use futures::future::try_join_all;
@@ -20,6 +21,7 @@ use super::report::median;
 /// The number of allocations that a selector finds.
 const SERVERS_PER_MODEL: usize = 10;
 const QUERIES: usize = 50;
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const WRITES_IN_FLIGHT: usize = 256;
 /// The end of a watch's text that has the last event, even if progress has followed it.
 const TAIL_BYTES: usize = 8 << 10;
@@ -145,14 +147,17 @@ async fn query_ms(table: &Table) -> anyhow::Result<f64> {
     Ok(median(times))
 }
 
-/// Returns the seconds that a command takes, and the most MiB that it has had resident.
+/// Returns the seconds that a command takes, and the most MiB that it has had resident. It polls,
+/// because the figure of `wait4` includes the memory of this process.
 fn run(mut command: Command) -> anyhow::Result<(f64, f64)> {
     let began = Instant::now();
-    let pid = command.stdout(Stdio::null()).spawn()?.id() as libc::pid_t;
-    // SAFETY: `rusage` has only integers, for which zero is valid.
-    let (mut status, mut usage) = (0, unsafe { std::mem::zeroed::<libc::rusage>() });
-    // SAFETY: both pointers are valid, and nothing else waits for this child.
-    let ended = unsafe { libc::wait4(pid, &raw mut status, 0, &raw mut usage) };
-    ensure!(ended == pid && status == 0, "{command:?} has failed");
-    Ok((began.elapsed().as_secs_f64(), usage.ru_maxrss as f64 / 1024.0))
+    let mut child = command.stdout(Stdio::null()).spawn()?;
+    let process = procfs::process::Process::new(child.id() as i32)?;
+    let mut peak_kib = 0;
+    while child.try_wait()?.is_none() {
+        peak_kib = process.status()?.vmhwm.unwrap_or(peak_kib);
+        thread::sleep(POLL_INTERVAL);
+    }
+    ensure!(child.wait()?.success(), "{command:?} has failed");
+    Ok((began.elapsed().as_secs_f64(), peak_kib as f64 / 1024.0))
 }

@@ -159,10 +159,6 @@ impl Ours {
         self.nodes()[at].process().pause();
     }
 
-    pub fn resume(&self, at: usize) {
-        self.nodes()[at].process().resume();
-    }
-
     pub async fn restart(&self, at: usize) -> anyhow::Result<()> {
         self.start_node(at)?;
         self.healthy().await.map(drop)

@@ -24,10 +24,8 @@ impl LeaderMessages {
     /// Records entries or a heartbeat.
     pub fn note(&mut self, leader: NodeId, term: u64) {
         let now = Instant::now();
-        let is_replaced = self.last.values().any(|(other, _)| *other > term);
         if let Some((last_term, at)) = self.last.insert(leader, (term, now))
             && last_term == term
-            && !is_replaced
             && now - at > GAP_MAX
         {
             self.stalled_at = Some(now);
@@ -69,13 +67,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn change_of_the_leader_is_no_stall() {
+    async fn replaced_leader_has_only_stalled_if_it_returns_in_its_term() {
         let mut messages = LeaderMessages::default();
-        // Node 1 hangs, wakes up after its replacement, and is elected again.
-        for (leader, term) in [(1, 7), (2, 8), (1, 7), (1, 9)] {
+        for (leader, term) in [(1, 7), (2, 8), (1, 9)] {
             advance(10 * GAP_MAX).await;
             messages.note(leader, term);
             assert!(messages.are_punctual());
         }
+
+        messages.note(2, 8);
+        assert!(!messages.are_punctual());
     }
 }
