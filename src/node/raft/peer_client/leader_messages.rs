@@ -28,8 +28,12 @@ impl LeaderMessages {
             && last_term == term
             && now - at > GAP_MAX
         {
-            self.stalled_at = Some(now);
+            self.note_stall();
         }
+    }
+
+    pub fn note_stall(&mut self) {
+        self.stalled_at = Some(Instant::now());
     }
 
     pub fn latest(&self) -> Option<(NodeId, Instant)> {

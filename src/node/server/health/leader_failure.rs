@@ -89,7 +89,11 @@ async fn watch_silence(replica: &Replica) -> ! {
     loop {
         let heard = followed(replica).and_then(|(leader, _)| network.last_led_by(leader));
         let Some(at) = heard.filter(|at| handled != Some(*at)) else {
+            let began = Instant::now();
             sleep(CHECK_INTERVAL).await;
+            if began.elapsed() > 2 * CHECK_INTERVAL {
+                network.note_stall();
+            }
             continue;
         };
         handled = Some(at);
