@@ -20,8 +20,8 @@ pub const ENTRIES_IN_FLIGHT_MAX: usize = 32;
 /// Interval of the leader's heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
 /// Range of the random election timeout. A follower waits for the maximum, which is the leader's
-/// lease, and then for a random time from this range. So a leader that stops is replaced after 1.6 s
-/// at most. On slow disks, the [pause](super::election_pause) extends the timeout of an election.
+/// lease, and then for a random time from this range. So a leader that stops is replaced within
+/// 1.6 s. On slow disks, the [pause](super::election_pause) extends the timeout of an election.
 const ELECTION_MS: RangeInclusive<u64> = 400..=800;
 /// A follower refuses to vote for this time after a message from its leader. Reads never rely on
 /// it.

@@ -113,8 +113,9 @@ async fn watch_silence(replica: &Replica) -> ! {
 /// Returns the leader if it was punctual, and has sent nothing after this time.
 fn silent_leader(replica: &Replica, since: Instant) -> Option<(NodeId, Metrics)> {
     let network = &replica.network;
-    let is_silent = |leader| network.last_led_by(leader) == Some(since);
-    followed(replica).filter(|(leader, _)| is_silent(*leader) && network.is_led_punctually())
+    // This is a shorter election timeout, so it is off whenever that of openraft is.
+    let applies = replica.raft.runtime_config().is_elect_enabled() && network.is_led_punctually();
+    followed(replica).filter(|(leader, _)| applies && network.last_led_by(*leader) == Some(since))
 }
 
 /// Returns the leader that this node follows, and the state of Raft in which it does.
