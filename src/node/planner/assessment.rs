@@ -40,6 +40,9 @@ pub(crate) struct Member {
     is_changing: bool,
     /// The server has had its status for `min_ready`.
     is_settled: bool,
+    /// The server starts, or was first active less than `min_ready` ago.
+    is_new: bool,
+    has_count_fallen: bool,
     /// The server starts in a place where starts keep failing.
     pub is_crash_looping: bool,
 }
@@ -49,8 +52,7 @@ pub(crate) struct Member {
 enum Usefulness {
     CrashLooping,
     Starting,
-    Unhealthy,
-    Unknown,
+    Failing { is_on_ready_worker: bool, may_work: bool },
     Active { stays: bool, is_available: bool, is_proven: bool, worker: WorkerRank },
 }
 
@@ -95,6 +97,8 @@ impl Member {
             // so.
             is_changing: is_starting || !(is_settled || must_go),
             is_settled,
+            is_new: is_starting || !history.is_past_start && !is_settled,
+            has_count_fallen: history.has_count_fallen,
             is_crash_looping: false,
         }
     }
@@ -112,6 +116,11 @@ impl Member {
         self.must_go && self.server.is_active()
     }
 
+    /// Whether the server is outdated, and still starts.
+    fn is_outdated_start(&self) -> bool {
+        self.must_go && self.server.may_finish_start()
+    }
+
     fn worker(&self) -> &WorkerName {
         &self.server.held.worker
     }
@@ -123,7 +132,8 @@ pub(crate) struct Assessment {
     pub count: usize,
     pub budget: Budget,
     /// The least useful server is first, and among equals the newest. So if a replacement fails
-    /// too, it is the next to be replaced, and the other failing servers keep running.
+    /// too, it is the next to be replaced, and the other failing servers keep running, unless
+    /// their workers are draining.
     pub members: Vec<Member>,
     successors: usize,
     shutting_down: usize,
@@ -131,6 +141,9 @@ pub(crate) struct Assessment {
     pub proven_on: BTreeSet<WorkerName>,
     /// The workers of the servers that are changing or shutting down.
     changing_on: BTreeSet<WorkerName>,
+    /// A server is leaving a draining worker, or one is new elsewhere and not crash-looping. Unlike
+    /// a change, this ends even if the new server never settles.
+    is_moving: bool,
     /// The only worker on which starts of the caller's version have recently failed.
     broken_worker: Option<WorkerName>,
     /// A replacement may never serve, because its version has only failed, or the calls have
@@ -160,7 +173,13 @@ impl Assessment {
         let has_failed = |own: &Template| memory.failed_starts.has_version_of(&own.claim);
         let has_only_failed =
             proven_on.is_empty() && service.template.as_ref().is_some_and(has_failed);
+        let has_arrived = |member: &Member| {
+            member.is_new && !member.is_crash_looping && !member.server.is_on_draining_worker()
+        };
+        let is_moving = leaving.iter().any(|server| server.is_on_draining_worker())
+            || members.iter().any(has_arrived);
         Assessment {
+            is_moving,
             is_replacement_doubtful: has_only_failed || memory.calls.recent_pause().is_some(),
             count: memory.calls.count(),
             budget: memory.calls.budget(),
@@ -188,7 +207,7 @@ impl Assessment {
         self.count.saturating_sub(self.size())
     }
 
-    fn extras(&self) -> usize {
+    pub fn extras(&self) -> usize {
         self.size().saturating_sub(self.count)
     }
 
@@ -232,11 +251,19 @@ impl Assessment {
         // Within `size_max`, the servers above the count are replacements, so only a server that
         // needs a replacement stops. Beyond it, the count has fallen, and any server can stop.
         let has_too_many = self.size() > self.size_max();
-        let member = self.members.iter().find(|m| m.needs_replacement() || has_too_many)?;
+        let is_surplus = |member: &&Member| {
+            let awaits_place = member.is_outdated_start() && !member.has_count_fallen;
+            has_too_many || member.needs_replacement() && !awaits_place
+        };
+        let member = self.members.iter().find(is_surplus)?;
 
         let others_suffice = self.has_available(self.count + usize::from(member.is_available));
         let may_stop = match member.server.status {
             AllocationStatus::Starting => true,
+            // The extra server already holds the place to which this one moves.
+            AllocationStatus::Unhealthy if member.server.is_on_draining_worker() => {
+                others_suffice || self.is_given_up(member)
+            }
             AllocationStatus::Unhealthy => others_suffice || self.is_due(member),
             // The server may still work.
             AllocationStatus::Unknown => {
@@ -256,6 +283,11 @@ impl Assessment {
     /// The old servers, in the order in which they should stop.
     pub fn old_servers(&self) -> impl Iterator<Item = &Server> {
         self.members.iter().filter(|member| member.is_old()).map(|member| &member.server)
+    }
+
+    /// The outdated servers that still start.
+    pub fn outdated_starts(&self) -> impl Iterator<Item = &Server> {
+        self.members.iter().filter(|member| member.is_outdated_start()).map(|member| &member.server)
     }
 
     /// The old servers whose early stop would stay within `max_unavailable`.
@@ -317,11 +349,10 @@ impl Assessment {
     /// time. It skips that second wait if:
     ///
     /// - it must go anyway, and a server that stays is proven, or
-    /// - the only changes are the failing starts on another worker, which may never end.
+    /// - the only changes are the failing starts on another worker, which may never end, or
+    /// - its worker is draining, and the previous move has had its chance.
     fn is_due(&self, member: &Member) -> bool {
-        // A server that must go needs no time to recover, unless its replacement may never serve.
-        let is_given_up = member.is_settled || member.must_go && !self.is_replacement_doubtful;
-        if !member.is_failing() || !is_given_up {
+        if !member.is_failing() || !self.is_given_up(member) {
             return false;
         }
 
@@ -330,6 +361,12 @@ impl Assessment {
         self.changing_on.iter().all(|worker| Some(worker) == broken_worker)
             || !self.may_be_overloaded()
             || member.must_go && has_good_server()
+            || member.server.is_on_draining_worker() && !self.is_moving
+    }
+
+    /// A server that must go needs no time to recover, unless its replacement may never serve.
+    fn is_given_up(&self, member: &Member) -> bool {
+        member.is_settled || member.must_go && !self.is_replacement_doubtful
     }
 
     /// Whether the failed starts of the caller's version are probably the fault of their places,
@@ -374,8 +411,10 @@ fn sort_by_usefulness(members: &mut [Member]) {
         let usefulness = match member.server.status {
             AllocationStatus::Starting if is_crash_looping => Usefulness::CrashLooping,
             AllocationStatus::Starting => Usefulness::Starting,
-            AllocationStatus::Unhealthy => Usefulness::Unhealthy,
-            AllocationStatus::Unknown => Usefulness::Unknown,
+            status @ (AllocationStatus::Unhealthy | AllocationStatus::Unknown) => {
+                let may_work = status == AllocationStatus::Unknown;
+                Usefulness::Failing { is_on_ready_worker: worker.is_ready, may_work }
+            }
             // A member never has the last three.
             AllocationStatus::Active
             | AllocationStatus::Unreachable

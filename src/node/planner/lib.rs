@@ -46,12 +46,13 @@
 //! Each call applies these rules in order (`rules.rs`). `assessment.rs` has their conditions. A new
 //! leader skips rules 2 and 4 for the first 20 s, because another replica may want more servers.
 //!
-//! 1. **Stop useless servers:** dead ones, those that are shutting down, outdated ones that still
-//!    start, and unreachable ones that the service no longer needs.
+//! 1. **Stop useless servers:** dead ones, those that are shutting down, unreachable ones that the
+//!    service no longer needs, and outdated ones that are uncollected or start on draining workers.
 //! 2. **Withdraw surplus requests, and stop surplus servers,** the least useful first. An active
 //!    server stops only if `count` others are available.
 //! 3. **Request missing servers.** Slots that have kept their places go first. A claim avoids the
-//!    places of failed starts if it can, and waits in the queue if it fits nowhere.
+//!    places of failed starts if it can, and waits in the queue if it fits nowhere. An outdated
+//!    server that still starts makes room, but only if the claim then fits.
 //! 4. **Replace failing servers, and old ones within the budget,** in the first way that works:
 //!    1. Start an extra server. Rule 2 of a later call stops the server that it replaces.
 //!    2. Replace the server in place.

@@ -53,6 +53,8 @@ struct Observation {
     is_start_undecided: bool,
     /// The server has started while another one was on a draining worker.
     has_started_during_drain: bool,
+    /// The count of the service when the server was first seen.
+    first_count: usize,
     offers: u32,
     /// The time from which the grant may be offered again.
     offer_ends: Duration,
@@ -70,6 +72,8 @@ pub(crate) struct ServerHistory {
     /// It first became active at least `min_ready` ago.
     pub is_past_start: bool,
     pub has_started_during_drain: bool,
+    /// The service wants fewer servers than at the start of this one.
+    pub has_count_fallen: bool,
 }
 
 /// The starts of a slot since its last proven server.
@@ -161,6 +165,7 @@ impl Memory {
             // A new leader has not seen the start.
             has_started_during_drain: drain
                 .is_some_and(|drain| is_starting || server.held.grant.gang > drain),
+            first_count: self.calls.count(),
             offers: 0,
             offer_ends: Duration::ZERO,
         });
@@ -222,6 +227,7 @@ impl Memory {
             was_proven: seen.was_proven,
             is_past_start: seen.ready_since.is_some_and(|since| left_since(since).is_zero()),
             has_started_during_drain: seen.has_started_during_drain,
+            has_count_fallen: self.calls.count() < seen.first_count,
         }
     }
 

@@ -16,7 +16,7 @@ use crate::failed_starts::Avoid;
 use crate::memory::Memory;
 use crate::obstacle::Obstacle;
 use crate::revoked::server_of_revoked_token;
-use crate::servers::{Roster, Server, is_over_quota, slot_of};
+use crate::servers::{Roster, Server, slot_of};
 use crate::service::{Call, Template, as_alternative};
 
 /// A call begins no further step once it has this many. The next call continues.
@@ -70,6 +70,7 @@ pub fn plan(
     if let Some(template) = &service.template
         && server_of_revoked_token(state, call, planner.memory, evidence).is_none()
     {
+        planner.replace_starting(template);
         planner.request_missing(template);
         if has_seen_all_replicas {
             planner.replace(template);
@@ -107,7 +108,9 @@ impl Planner<'_> {
             calls.has_seen_all_replicas() && self.assessment.has_available(self.assessment.count);
         let is_useless = |server: &&Server| match server.status {
             _ if server.is_dead() => true,
-            AllocationStatus::Starting => calls.is_outdated(&server.held.claim),
+            AllocationStatus::Starting => {
+                calls.is_outdated(&server.held.claim) && !server.may_finish_start()
+            }
             // If the service needs a replacement, that starts in the same slot. The table then
             // stops the unreachable server.
             AllocationStatus::Unreachable => has_enough && !server.is_replaced,
@@ -161,7 +164,7 @@ impl Planner<'_> {
     /// Whether the request waits for the quota that a crash-looping server uses. After the next
     /// crash, it would get that quota first, and that server could not restart in another place.
     fn competes_for_quota(&self, request: &Request) -> bool {
-        is_over_quota(request) && self.assessment.crash_looping() > 0
+        request.is_over_quota() && self.assessment.crash_looping() > 0
     }
 
     fn stop_surplus(&mut self) {
@@ -173,6 +176,61 @@ impl Planner<'_> {
     }
 
     // Rule 3.
+
+    /// Stops the outdated servers that still start, but only if the wanted claim then fits.
+    /// Otherwise the service would give their places away, and a rollback would find none.
+    fn replace_starting(&mut self, template: &Template) {
+        let starting = |planner: &Self| planner.assessment.outdated_starts().cloned().collect_vec();
+
+        // The successor of an extra server would be another extra server, which needs no guarantee.
+        while self.can_step() && self.assessment.extras() == 0 {
+            let servers = starting(self);
+            if servers.is_empty() || !self.replace_in_place(template, &servers) {
+                break;
+            }
+        }
+
+        for server in starting(self).iter().take(TRIALS_MAX) {
+            if self.fits_after_stop(template, server).unwrap_or(false) {
+                self.stop(server);
+            } else {
+                self.obstacles.push(Obstacle::no_place(server));
+            }
+        }
+    }
+
+    /// Whether the wanted claim would get a place after the exit of this server, possibly by
+    /// preemption. After the exit of an extra server, it may also get that of an old one.
+    fn fits_after_stop(&self, template: &Template, server: &Server) -> Result<bool, Refusal> {
+        let held = &server.held;
+        let mut later = self.draft.clone();
+        later.stop(held.name(), held.token, "outdated", false)?;
+        later.state = later.after_exit(held)?;
+
+        let claim =
+            |server| self.claim_avoiding(template, &self.slot_after(server), Avoid::Nothing);
+        let (mut queued, name) = (later.clone(), claim(server).name);
+        if queued.queue(claim(server), RequestExtensions::default()).is_ok() {
+            let reservation = queued.state.request(&name).map(|request| request.reservation());
+            if reservation.is_none_or(|reserved| reserved.is_some_and(|places| places.is_hard)) {
+                return Ok(true);
+            }
+        }
+        if self.assessment.extras() == 0 {
+            return Ok(false);
+        }
+
+        // The kept place of the extra server would be in the way of that successor.
+        later.stop(held.name(), held.token, "outdated", true)?;
+        let mut old = self.assessment.old_servers().take(TRIALS_MAX);
+        Ok(old.any(|old| later.clone().replace(&old.held, "outdated", claim(old), None).is_ok()))
+    }
+
+    /// The slot for the successor of a server. A restore can leave a server without one.
+    fn slot_after(&self, server: &Server) -> InstanceName {
+        let slot = server.held.claim.slot.clone();
+        slot.unwrap_or_else(|| self.roster.unused_slot(&self.draft.state, self.call))
+    }
 
     fn request_missing(&mut self, template: &Template) {
         for slot in self.open_slots(self.assessment.missing()) {
@@ -301,6 +359,9 @@ impl Planner<'_> {
                     return true;
                 }
                 Err(Refusal::NoPlaceForSuccessor { .. }) => self.successor_lacks_place = true,
+                Err(refusal @ Refusal::OverQuota(_)) => {
+                    self.obstacles.push(Obstacle::refused(&refusal));
+                }
                 Ok(None) | Err(_) => {}
             }
         }
@@ -313,16 +374,30 @@ impl Planner<'_> {
     /// if the successor would not be granted after the server's exit, for example because a request
     /// of a higher priority waits for the place.
     fn try_in_place(&self, template: &Template, server: &Server) -> Result<Option<Draft>, Refusal> {
+        let result = self.try_avoiding(template, server, Avoid::UnprovenWorkers);
+
+        // In an overload, each start fails, so a drain would find no worker for a failing server.
+        let takes_any_place = server.is_on_draining_worker() && !server.is_active();
+        if takes_any_place && !matches!(result, Ok(Some(_))) {
+            return self.try_avoiding(template, server, Avoid::Nothing);
+        }
+        result
+    }
+
+    fn try_avoiding(
+        &self,
+        template: &Template,
+        server: &Server,
+        avoid: Avoid,
+    ) -> Result<Option<Draft>, Refusal> {
         // Without its `run`, a server does not end when it is asked to.
         let held = &server.held;
         if !held.is_supervised() {
             return Ok(None);
         }
 
-        // A restore can leave a server without a slot.
-        let slot = held.claim.slot.clone();
-        let slot = slot.unwrap_or_else(|| self.roster.unused_slot(&self.draft.state, self.call));
-        let mut claim = self.claim_avoiding(template, &slot, Avoid::UnprovenWorkers);
+        let slot = self.slot_after(server);
+        let mut claim = self.claim_avoiding(template, &slot, avoid);
         // An unhealthy server may be a failed start itself. If it could not restart on its own
         // worker, the next trial would stop another server.
         if !server.is_active() && !template.claim.exclusions.contains_key(&held.worker) {
@@ -352,7 +427,7 @@ impl Planner<'_> {
     fn update_placeholder(&mut self) {
         let waiting = &self.roster.waiting;
         let is_needed = self.successor_lacks_place
-            && (waiting.is_empty() || waiting.iter().any(|request| is_over_quota(request)));
+            && (waiting.is_empty() || waiting.iter().any(|request| request.is_over_quota()));
         let template = self.call.service.template.as_ref().filter(|_| is_needed);
         let slot = self.call.placeholder_slot();
         let wanted = template.map(|own| self.claim_avoiding(own, &slot, Avoid::UnprovenWorkers));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_table::{
-    Allocation, AllocationStatus, InstanceName, Request, Revision, State, Status, WorkerPhase,
+    Allocation, AllocationStatus, InstanceName, Request, Revision, State, WorkerPhase,
 };
 
 use crate::service::{Call, is_alternative};
@@ -47,6 +47,13 @@ impl Server {
             Starting | Active | Unhealthy | Unknown => !self.is_dead() && !self.is_replaced,
             Unreachable | Draining | Stopping => false,
         }
+    }
+
+    /// Whether a `run` has begun to start the server, on a worker where it could stay.
+    pub fn may_finish_start(&self) -> bool {
+        self.status == AllocationStatus::Starting
+            && !self.held.is_uncollected()
+            && !self.is_on_draining_worker()
     }
 
     /// Whether a `run` is shutting the server down, so that its place will soon be free.
@@ -192,10 +199,6 @@ impl Roster {
 
 pub(crate) fn slot_of(request: &Request) -> Option<&InstanceName> {
     request.claims[0].slot.as_ref()
-}
-
-pub(crate) fn is_over_quota(request: &Request) -> bool {
-    matches!(request.status, Status::OverQuota(_))
 }
 
 pub(crate) fn server(state: &State, held: &Arc<Allocation>) -> Server {

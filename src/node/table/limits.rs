@@ -101,6 +101,12 @@ pub const VACANCY_TTL_MS: u64 = 30_000;
 /// The time after which a slot whose servers all fail to start no longer keeps its place, in
 /// milliseconds. It lets an operator roll a bad version back.
 pub const FAILED_STARTS_TIMEOUT_MS: u64 = 1_800_000;
+/// The time for which a replacement may keep its owner above a quota, in milliseconds. It is the
+/// default of `run --start-timeout`. The old server is then evicted.
+pub const QUOTA_EXCESS_TIMEOUT_MS: u64 = 3_600_000;
+/// The time for which a placeholder keeps a free place, in milliseconds. It covers an election and
+/// a further call of `Reconcile`. The placeholder then leaves the queue within a minute.
+pub const PLACEHOLDER_TURN_MS: u64 = 120_000;
 /// Most allocations that one `Tick` asks to end, and most vacancies that it examines. The others
 /// follow with the next ticks.
 pub const EXPIRIES_PER_TICK_MAX: usize = 4096;

@@ -129,7 +129,7 @@ pub(crate) fn watch_event(
         Event::RequestChanged(request) => {
             let status = match request.status {
                 table::Status::Waiting => "waiting",
-                table::Status::OverQuota(_) => "over quota",
+                table::Status::OverQuota(_) | table::Status::BlockedByServers => "over quota",
                 table::Status::AwaitsPredecessor | table::Status::Guaranteed(_) => {
                     "awaits its predecessor"
                 }

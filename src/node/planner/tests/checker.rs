@@ -5,13 +5,17 @@
 //! - An early stop stays within `max_unavailable`, and happens only if no extra server could start.
 //! - No early stop is made for a version that has only failed.
 //! - The replacement of each early stop starts, apart from the exceptions in `stop_checker.rs`.
+//! - A starting server does not stop for a claim that would fit nowhere.
 //! - No grant takes a service beyond `max_surge`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use itertools::Itertools as _;
-use portwarden_table::{Allocation, Event, InstanceName, State, WorkerPhase};
+use portwarden_table::{
+    Allocation, AllocationStatus, Event, GpuChoice, GpuShare, InstanceName, State, Worker,
+    WorkerPhase,
+};
 
 use super::program::Program;
 use super::world::version_of;
@@ -85,6 +89,9 @@ impl Checker {
 
     /// Judges a stop before it is applied.
     pub fn on_stop(&mut self, call: &Call, name: &InstanceName, facts: Facts<'_>) {
+        if facts.stops_start_in_vain(call, name) {
+            self.violations.push(format!("{name} stops for a claim that fits nowhere"));
+        }
         let Some(stopped) = facts.programs.get(name).filter(|program| facts.serves(program)) else {
             return;
         };
@@ -202,6 +209,29 @@ impl<'a> Facts<'a> {
 
     fn programs_of(self, call: &'a Call) -> impl Iterator<Item = &'a Program> {
         self.programs.values().filter(|program| is_of(call.prefix(), &program.held))
+    }
+
+    /// Whether a starting server that the service needs stops, although no worker has enough GPUs
+    /// for the caller's claim beside the lasting allocations of others.
+    fn stops_start_in_vain(self, call: &Call, name: &InstanceName) -> bool {
+        let (Some(held), Some(own)) = (self.state.allocation(name), &call.service.template) else {
+            return false;
+        };
+        let is_needed_start = self.programs.contains_key(name)
+            && held.status() == AllocationStatus::Starting
+            && self.filled_slots(call.prefix()) <= call.service.count
+            && self.state.worker(&held.worker).unwrap().phase_before != WorkerPhase::Draining;
+
+        let wanted = &own.claim.gpus.as_ref().unwrap().which;
+        let is_whole = matches!(wanted, GpuChoice::Count(_, GpuShare::Exclusive));
+        let is_in_the_way = |holder: &InstanceName| {
+            is_whole && holder != name && !self.state.allocation(holder).unwrap().grant.preemptible
+        };
+        let has_room = |worker: &Arc<Worker>| {
+            let free = worker.gpus.iter().filter(|gpu| !gpu.holders().any(|h| is_in_the_way(h.0)));
+            free.count() >= wanted.count()
+        };
+        is_needed_start && !self.state.workers_after(None).any(has_room)
     }
 
     /// Whether the server gets requests, and responds to them.

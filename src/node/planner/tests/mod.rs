@@ -6,7 +6,9 @@
 mod checker;
 mod health;
 mod program;
+mod quota_checker;
 mod random;
+mod random_situations;
 mod requests;
 mod scripts;
 mod world;

@@ -1,6 +1,6 @@
 //! Runs competing services and jobs through random changes and faults, under the eyes of the
 //! checker. Afterwards a working version must replace all servers, also beside a bad GPU, a stream
-//! of jobs, or an exact quota.
+//! of jobs, or an exact quota. ann has three services under one quota.
 
 use std::time::Duration;
 
@@ -16,8 +16,26 @@ use crate::Service;
 const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
 const VERSIONS: [&str; 3] = ["v1", "v2", "v3"];
 /// Each replica with its caller and its service. Two callers use the same name for their services.
-const REPLICAS: [(&str, &str, &str); 4] =
-    [("a", "ann", "llm"), ("b", "ann", "llm"), ("c", "carl", "llm"), ("d", "ann", "embed")];
+const REPLICAS: [(&str, &str, &str); 5] = [
+    ("a", "ann", "llm"),
+    ("b", "ann", "llm"),
+    ("c", "carl", "llm"),
+    ("d", "ann", "embed"),
+    ("e", "ann", "rerank"),
+];
+const SERVICES: usize = 4;
+/// The GPUs of a claim, and its share of each. The last claim fits nowhere.
+const SIZES: [(u32, Option<u64>); 9] = [
+    (1, None),
+    (1, None),
+    (1, None),
+    (2, None),
+    (3, None),
+    (1, Some(11)),
+    (1, Some(11)),
+    (1, Some(13)),
+    (5, None),
+];
 const FAULTS: [Fault; 10] = [
     Fault::Crashes,
     Fault::Crashes,
@@ -35,6 +53,10 @@ const COMPLETE_WITHIN_S: u64 = 3600;
 
 #[test]
 fn services_keep_their_servers_and_converge_under_random_faults() {
+    for_each_seed(run);
+}
+
+pub fn for_each_seed(run: impl Fn(&mut StdRng)) {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let first: u64 = number("PORTWARDEN_SEED", 1);
     for seed in first..first + number("PORTWARDEN_CASES", 20) {
@@ -58,6 +80,9 @@ fn run(rng: &mut StdRng) {
             if rng.random_ratio(1, 200) { 2 * 3600 } else { *[1, 10, 90].choose(rng).unwrap() };
         for _ in 0..pause {
             advance(&mut world, rng);
+        }
+        if rng.random_ratio(1, 10) {
+            world.age(2 * 3600);
         }
         check_invariants(&world.state).unwrap();
     }
@@ -85,10 +110,12 @@ fn any_job(rng: &mut StdRng) -> Job {
         owner: rng.random_ratio(1, 4).then_some("ann"),
         priority: *[-1, 0, 0, 0, 0, 1].choose(rng).unwrap(),
         runs_s: Some(*[8, 60, 300].choose(rng).unwrap()),
+        gib: rng.random_ratio(1, 5).then_some(8),
+        is_preemptible: rng.random_ratio(1, 4),
     }
 }
 
-fn with_any_budget(service: Service, min_ready: Duration, rng: &mut StdRng) -> Service {
+pub fn with_any_budget(service: Service, min_ready: Duration, rng: &mut StdRng) -> Service {
     let budgets = [(1, 1), (1, 1), (1, 1), (0, 1), (0, 2), (1, 0), (3, 1), (2, 3)];
     let (max_surge, max_unavailable) = *budgets.choose(rng).unwrap();
     Service { min_ready, ..service }.with_budget(Some(max_surge), Some(max_unavailable)).unwrap()
@@ -102,10 +129,9 @@ fn disturb(world: &mut World, min_ready: Duration, rng: &mut StdRng) {
     };
     let server = world.running().choose(rng).cloned().filter(is_reachable);
 
-    match (rng.random_range(0..26), server) {
+    match (rng.random_range(0..30), server) {
         (0..9, _) => {
-            let sizes = [(1, None), (1, None), (2, None), (1, Some(11)), (1, Some(13))];
-            let (gpus, gib) = *sizes.choose(rng).unwrap();
+            let (gpus, gib) = *SIZES.choose(rng).unwrap();
             let count = rng.random_range(0..5);
             let service = world::service(name, count, version, world::claim(gpus, gib), 0);
             let service = with_any_budget(service, min_ready, rng);
@@ -130,7 +156,7 @@ fn disturb(world: &mut World, min_ready: Duration, rng: &mut StdRng) {
         (16, _) if world.cut_off.contains(worker) => world.reconnect(worker),
         (16, _) => world.disconnect(worker),
         (17, _) => world.job_stream = rng.random::<bool>().then(|| any_job(rng)),
-        (18, _) => set_exact_quota(world, caller),
+        (18 | 25 | 26, _) => set_exact_quota(world, caller),
         (19, _) => drop(world.apply(&make::set_team("@team", &[caller]))),
         (20, _) => {
             if let Some(held) = world.state.leaving().choose(rng).cloned() {
@@ -141,8 +167,30 @@ fn disturb(world: &mut World, min_ready: Duration, rng: &mut StdRng) {
         (22, Some(server)) => world.set_hung(&server, rng.random()),
         (23, Some(server)) => world.kill_run(&server, rng.random()),
         (24, Some(server)) => world.terminate(&server),
+        (27 | 28, _) => deploy_twice(world, replica, rng),
         _ => {}
     }
+}
+
+/// Sends a second version while the first server of another one starts.
+fn deploy_twice(world: &mut World, replica: &str, rng: &mut StdRng) {
+    let Some(call) = world.replicas.get(replica).map(|replica| replica.call.clone()) else {
+        return;
+    };
+    let (old, caller) = (&call.service, &call.caller.as_ref().unwrap().name);
+
+    world.load_s = Some(90);
+    for version in VERSIONS.sample(rng, 2).collect::<Vec<_>>() {
+        let (gpus, gib) = *SIZES.choose(rng).unwrap();
+        let (count, claim) = (old.count as u32, world::claim(gpus, gib));
+        let new = world::service(old.name.as_str(), count, version, claim, 0);
+        let new = Service { min_ready: old.min_ready, budget: old.budget, ..new };
+        world.set_replica(replica, caller, new);
+        for _ in 0..rng.random_range(20..50) {
+            advance(world, rng);
+        }
+    }
+    world.load_s = None;
 }
 
 /// Limits the owner of a caller to the GPUs that it holds, and to at least two.
@@ -165,7 +213,7 @@ fn heal(world: &mut World, min_ready: Duration, rng: &mut StdRng) {
     for owner in ["ann", "carl", "@team"] {
         world.apply(&make::set_quota(Some(owner), Quota::default()));
     }
-    world.add_worker("spare", 24, 24);
+    world.add_worker("spare", 32, 24);
     set_all_replicas(world, "healed", min_ready, rng);
 }
 
@@ -185,7 +233,7 @@ fn restrict(world: &mut World, rng: &mut StdRng) {
         _ => {
             set_exact_quotas(world);
             world.job_stream = Some(job);
-            world.add_worker("full", 8, 24);
+            world.add_worker("full", 10, 24);
             (0..60).for_each(|_| world.advance_one_second());
             world.apply(&make::phase("spare", WorkerPhase::Draining));
         }
@@ -203,15 +251,6 @@ fn set_all_replicas(world: &mut World, version: &str, min_ready: Duration, rng: 
 }
 
 fn wait_until_complete(world: &mut World) {
-    let is_complete = |world: &World| {
-        world.replicas.values().all(|replica| replica.last.as_ref().is_some_and(|r| r.is_complete))
-    };
-    let deadline = world.now + COMPLETE_WITHIN_S;
-    while !is_complete(world) {
-        let progress = || world.replicas.values().flat_map(|r| &r.last).map(|r| r.summary());
-        let timeline = || world.timeline.join("\n");
-        assert!(world.now < deadline, "{}\n{:#?}", timeline(), Vec::from_iter(progress()));
-        world.advance_one_second();
-    }
-    assert_eq!(world.ready(), 3 * FINAL_COUNT as usize);
+    world.advance_until(COMPLETE_WITHIN_S, World::is_complete);
+    assert_eq!(world.ready(), SERVICES * FINAL_COUNT as usize);
 }

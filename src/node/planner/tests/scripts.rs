@@ -90,9 +90,15 @@ enum Line {
     LiftQuarantine(String, u32),
     Disconnect(String),
     Reconnect(String),
-    /// Queues a job of bob for a whole GPU.
+    /// Queues a job for one GPU. By default it is bob's, and the GPU is whole.
     Job {
         name: String,
+        #[arg(key)]
+        owner: Option<String>,
+        #[arg(key)]
+        gib: Option<u64>,
+        #[arg(key, optional)]
+        preemptible: bool,
         #[arg(key, optional)]
         priority: i32,
         /// Its run time in seconds. By default it never ends.
@@ -193,8 +199,10 @@ impl goldenscript::Runner for Runner {
             }
             Line::Disconnect(worker) => world.disconnect(worker),
             Line::Reconnect(worker) => world.reconnect(worker),
-            Line::Job { name, priority, runs } => {
-                world.add_job(name, Job { priority: *priority, runs_s: *runs, ..Job::default() });
+            &Line::Job { ref name, ref owner, gib, preemptible, priority, runs } => {
+                let owner = owner.clone().map(|owner| &*owner.leak());
+                let job = Job { owner, priority, runs_s: runs, gib, is_preemptible: preemptible };
+                world.add_job(name, job);
             }
             Line::JobStream(runs_s) => {
                 world.job_stream = Some(Job { runs_s: Some(*runs_s), ..Job::default() });

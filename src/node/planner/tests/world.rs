@@ -13,6 +13,7 @@ use portwarden_table::*;
 
 use super::checker::{Checker, Facts};
 use super::program::{Fault, Program};
+use super::quota_checker::QuotaChecker;
 use crate::{Call, Evidence, Failure, Health, Memory, Overview, Report, Service, Steps, Summary};
 
 const CALL_INTERVAL_S: u64 = 2;
@@ -30,7 +31,7 @@ pub struct Replica {
     pub last: Option<Report>,
 }
 
-/// A job for one whole GPU.
+/// A job for one GPU.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Job {
     /// The default is bob.
@@ -38,6 +39,9 @@ pub struct Job {
     pub priority: i32,
     /// `None`: the job never ends.
     pub runs_s: Option<u64>,
+    /// `None`: the GPU is whole.
+    pub gib: Option<u64>,
+    pub is_preemptible: bool,
 }
 
 #[derive(Default)]
@@ -63,6 +67,7 @@ pub struct World {
     /// The number of commands that calls have proposed.
     pub proposed: usize,
     pub checker: Checker,
+    quota_checker: QuotaChecker,
     /// The memory of each service, by its prefix.
     memories: BTreeMap<String, Memory>,
     /// The summary and the time of each service's last call, by its prefix.
@@ -87,7 +92,10 @@ pub fn service(name: &str, count: u32, version: &str, claim: Claim, priority: i3
 
 /// A claim for a port and for GPUs of any worker. Without `gib`, the GPUs are whole.
 pub fn claim(gpus: u32, gib: Option<u64>) -> Claim {
-    let claim = make::claim("any", "any").select("", Policy::Binpack).count(1);
+    with_gpus(make::claim("any", "any").select("", Policy::Binpack).count(1), gpus, gib)
+}
+
+fn with_gpus(claim: Claim, gpus: u32, gib: Option<u64>) -> Claim {
     match gib {
         Some(gib) => claim.gpu_gib(gpus, gib),
         None => claim.gpus_alone(gpus),
@@ -134,8 +142,10 @@ impl World {
     pub fn add_job(&mut self, name: &str, job: Job) {
         let origin = make::origin_of(job.owner.unwrap_or("bob"));
         let wait = Some(self.grant_lease(&origin));
-        let claim = make::claim(name, "any").select("", Policy::Binpack).gpus_alone(1);
-        let options = RequestOptions { wait, priority: job.priority, ..Default::default() };
+        let claim = make::claim(name, "any").select("", Policy::Binpack);
+        let claim = with_gpus(claim, 1, job.gib);
+        let (priority, preemptible) = (job.priority, job.is_preemptible);
+        let options = RequestOptions { wait, priority, preemptible, ..Default::default() };
         self.jobs.extend(job.runs_s.map(|runs_s| (claim.name.clone(), runs_s)));
         self.apply_as(&origin, &make::submit(&[claim], options)).unwrap();
     }
@@ -164,6 +174,7 @@ impl World {
                 Event::Queued(request) => {
                     self.note(format!("queue {}", describe(&request.claims[0])))
                 }
+                Event::Quota(_) => self.quota_checker.on_quota(&self.state),
                 _ => {}
             }
         }
@@ -189,6 +200,10 @@ impl World {
             held.is_some_and(|held| held.marks().unhealthy.is_none() && !held.status().is_ending())
         };
         self.programs.iter().filter(|(name, program)| program.serves() && is_listed(*name)).count()
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.replicas.values().all(|replica| replica.last.as_ref().is_some_and(|r| r.is_complete))
     }
 
     /// The names of the allocations with a living `run`.
@@ -227,8 +242,29 @@ impl World {
             self.call(&name);
         }
 
+        self.checker.violations.extend(self.quota_checker.check(&self.state).err());
         if let Some(violation) = self.checker.violations.first() {
             panic!("{}\nVIOLATION: {}", self.timeline.join("\n"), shorten(violation));
+        }
+    }
+
+    /// Panics with the timeline if the condition does not hold in time.
+    pub fn advance_until(&mut self, most_s: u64, is_done: impl Fn(&World) -> bool) {
+        let deadline = self.now + most_s;
+        while !is_done(self) {
+            let progress = || self.replicas.values().flat_map(|r| &r.last).map(|r| r.summary());
+            let timeline = || self.timeline.join("\n");
+            assert!(self.now < deadline, "{}\n{:#?}", timeline(), Vec::from_iter(progress()));
+            self.advance_one_second();
+        }
+    }
+
+    /// Advances only the clock of the table, so that its allocations become old.
+    pub fn age(&mut self, seconds: u64) {
+        self.note(format!("the table ages by {seconds} s"));
+        let end = self.state.clock().now.0 + 1000 * seconds;
+        while let left @ 1.. = end - self.state.clock().now.0 {
+            self.apply(&make::tick(&self.state, left));
         }
     }
 
@@ -257,6 +293,13 @@ impl World {
         for (name, _) in self.jobs.extract_if(.., is_over).collect_vec() {
             if let Some(token) = self.state.allocation(&name).map(|held| held.token) {
                 self.apply(&make::release_ended(name.as_str(), token, true));
+            }
+        }
+
+        let is_preempted = |held: &&Arc<Allocation>| held.grant.preemptible;
+        for held in self.state.leaving().filter(is_preempted).cloned().collect_vec() {
+            if self.now.is_multiple_of(STOP_S) {
+                self.apply(&make::release_ended(held.name().as_str(), held.token, true));
             }
         }
 

@@ -92,7 +92,7 @@ pub(crate) fn decide(
     let unplaced = |refusal, claim_count| Box::new(Unplaced { refusal, claim_count });
 
     let found = if let Some(excess) = state.excess(&to.owner, claims, to.order_key) {
-        let places = search.fit_on_own_gpus(budget);
+        let places = search.fit_at_quota(budget);
         Found::Places(places.ok_or_else(|| unplaced(Refusal::OverQuota(excess), 0))?)
     } else {
         let spread = Spread::of(state, &to.owner, claims);

@@ -33,6 +33,7 @@
 //! them on modified copies of workers. Every search is limited, and a refusal names the limit that
 //! has ended it. All replicas must choose the same worker, so the code uses integers only.
 
+mod at_quota;
 mod backfill;
 pub(crate) mod budget;
 pub(crate) mod candidates;

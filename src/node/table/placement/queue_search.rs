@@ -700,7 +700,12 @@ impl QueueSearch<'_> {
         {
             return None;
         }
+        self.join_own_gpus(claim, budget)
+    }
 
+    /// Finds a place for the only claim on GPUs of which its owner has shares.
+    pub(super) fn join_own_gpus(self, claim: &Claim, budget: &mut Budget) -> Option<Vec<Place>> {
+        let QueueSearch { state, claims, owner, .. } = self;
         let own = (owner.clone(), false);
         let first = claim.placement.worker().cloned();
         let shared = state

@@ -41,6 +41,11 @@ impl Spread {
         applies.then(|| Spread { owner: owner.clone(), servers: state.indexes.servers.clone() })
     }
 
+    /// The number of servers on this worker from which the claim keeps away.
+    pub(crate) fn servers_on(&self, claim: &Claim, worker: &WorkerName) -> u64 {
+        Service::of(&self.owner, claim).map_or(0, |service| self.servers.on(&service, worker))
+    }
+
     /// Counts an earlier claim of the same gang.
     pub(super) fn add(&mut self, claim: &Claim, worker: &WorkerName) {
         self.servers.count(&self.owner, claim, worker, true);
@@ -49,7 +54,7 @@ impl Spread {
 
 /// Runs a search with the preference, and again without it if that fails. Another order of the
 /// workers can exceed the limits of a search, and a preference must cause no refusal.
-pub(super) fn with_fallback<T, E>(
+pub(crate) fn with_fallback<T, E>(
     spread: Option<Spread>,
     budget: &mut Budget,
     search: impl Fn(Option<&Spread>, &mut Budget) -> Result<T, E>,
@@ -65,7 +70,7 @@ pub(super) fn with_fallback<T, E>(
 }
 
 /// Sorts the candidates of a claim by their number of servers. Equal ones keep their order.
-pub(super) fn reorder<'a, I: Iterator<Item = &'a WorkerName>>(
+pub(crate) fn reorder<'a, I: Iterator<Item = &'a WorkerName>>(
     spread: Option<&Spread>,
     claim: &Claim,
     names: I,

@@ -357,6 +357,7 @@ impl Change<'_> {
         self.stop_replaced(&allocation);
         if !to.fills_vacancies {
             self.displace(&allocation, to.order_key);
+            self.limit_excess_of(&allocation);
         }
         allocation
     }

@@ -23,6 +23,7 @@ mod leases;
 mod port_conflicts;
 mod quarantines;
 pub(crate) mod queue;
+mod quota_deadlines;
 mod quotas;
 mod release;
 mod replicas;

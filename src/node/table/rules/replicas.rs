@@ -149,7 +149,7 @@ impl Change<'_> {
         for held in self.state.exempted_by(&to.owner, std::slice::from_ref(claim)) {
             let mut exempt = Allocation::clone(&held);
             exempt.extensions.is_exempt = Some(true);
-            self.state.put_allocation(exempt);
+            self.put_with_quota_deadline(exempt);
         }
     }
 

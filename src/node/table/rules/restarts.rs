@@ -268,7 +268,7 @@ impl Change<'_> {
         let vacancy = self.state.take_vacancy(slot)?;
         self.update_standings(&vacancy.ended);
         self.schedule_around(&vacancy.ended);
-        self.state.schedule_quota(&vacancy.ended.owner);
+        self.state.schedule_quota_after(&vacancy.ended);
         Some(vacancy)
     }
 }

@@ -53,7 +53,8 @@ impl State {
         } else if !self.queue.is_empty() {
             Some(QUEUE_TICK_INTERVAL)
         } else {
-            (self.indexes.compute_holders > 0).then_some(REVIEW_INTERVAL)
+            let has_deadline = !self.indexes.quota_deadlines.is_empty();
+            (self.indexes.compute_holders > 0 || has_deadline).then_some(REVIEW_INTERVAL)
         }
     }
 
@@ -83,6 +84,7 @@ impl Change<'_> {
             let time = held.limit.map(|limit| limit.time).unwrap_or_default();
             self.ask_to_stop(&held.clone(), StopCause::Expired, &format!("its limit is {time}"));
         }
+        self.enforce_quota_deadlines();
         let has_prolonged = self.advance_vacancies(from);
 
         let is_review_due = from.0 / REVIEW_INTERVAL.0 != now.0 / REVIEW_INTERVAL.0;

@@ -10,6 +10,7 @@ use super::accounts::{AccountCounts, Cap};
 use super::addresses::{self, Site, comparable};
 use super::free_index::FreeIndex;
 use super::label_index::LabelIndex;
+use super::server_quota::ServerUsage;
 use super::servers::{ReconciledServers, ServerCounts};
 use super::worker::{Worker, WorkerPhase, same_spec};
 use crate::values::allocation::{Allocation, Lease};
@@ -81,6 +82,8 @@ pub(crate) struct Indexes {
     /// The sum of each owner's vacancies, and of its allocations that are neither preemptible nor
     /// exempt.
     pub usage: OrdMap<Owner, Usage>,
+    /// The part of `usage` that belongs to services.
+    pub server_usage: ServerUsage,
     /// The sum of each owner's preemptible allocations.
     pub preemptible_usage: OrdMap<Owner, Usage>,
     /// The number of shares that an owner has of a GPU. The owner is paired with whether the shares
@@ -97,6 +100,8 @@ pub(crate) struct Indexes {
     pub gpu_jobs: OrdMap<Revision, u64>,
     /// The allocations whose time limit has yet to stop them, by their end on the cluster clock.
     pub ends: OrdSet<(Millis, InstanceName)>,
+    /// The allocations that may still be evicted for a quota, by their deadlines.
+    pub quota_deadlines: OrdSet<(Millis, InstanceName)>,
     /// The names that have a tombstone, oldest first.
     pub tombstones_by_age: OrdSet<(Revision, InstanceName)>,
 }
@@ -165,6 +170,13 @@ impl Indexes {
             self.ends.insert((end, held.name().clone()));
         }
 
+        if let Some(deadline) = old.and_then(Allocation::pending_quota_deadline) {
+            self.quota_deadlines.remove(&(deadline, held.name().clone()));
+        }
+        if let Some(deadline) = new.and_then(Allocation::pending_quota_deadline) {
+            self.quota_deadlines.insert((deadline, held.name().clone()));
+        }
+
         let exempt_slot = |held: &Allocation| held.is_exempt().then(|| held.owned_slot())?;
         if let Some(slot) = old.and_then(exempt_slot) {
             self.exempt_slots.remove(&slot);
@@ -230,7 +242,8 @@ impl Indexes {
     }
 
     /// Adds an allocation to the sums of its owner, or subtracts it.
-    pub(super) fn count_usage(&mut self, held: &Allocation, is_added: bool) {
+    pub(crate) fn count_usage(&mut self, held: &Allocation, is_added: bool) {
+        self.server_usage.count(held, is_added);
         self.count_shares(held, is_added);
 
         let usages =

@@ -4,7 +4,7 @@
 //! enough quota for earlier heads of its owner: the first one that is over each limit, and all that
 //! have reservations. For example, with a quota of 4 GPUs, 1 held and a head that waits for 4, a
 //! later request for 1 GPU waits too. Otherwise small jobs could keep the quota in use and starve
-//! the large one.
+//! the large one. A head that waits for the owner's own servers is the exception (`server_quota.rs`).
 //!
 //! A claim that replaces a server needs quota only if it is larger. The old server is either
 //! unreachable (`exemptions.rs`), or is stopped for it (`rules/queue/successors.rs`).
@@ -117,15 +117,15 @@ impl State {
         most_lasting(self.excesses(owner, claims, order_key))
     }
 
-    /// Like [`State::excess`], if `old` ends before the claims are granted.
-    pub(crate) fn excess_in_exchange_for(
+    /// Like [`State::excesses`], if `old` ends before the claims are granted.
+    pub(crate) fn excesses_in_exchange_for(
         &self,
         old: &Arc<Allocation>,
         owner: &Owner,
         claims: &[Arc<Claim>],
         order_key: OrderKey,
-    ) -> Option<Excess> {
-        most_lasting(self.excesses_without(std::slice::from_ref(old), owner, claims, order_key))
+    ) -> Vec<Excess> {
+        self.excesses_without(std::slice::from_ref(old), owner, claims, order_key)
     }
 
     pub(crate) fn excesses(
@@ -148,6 +148,8 @@ impl State {
         let quota = self.quota_of(owner);
         let (before, usage) = (self.usage_of(owner), self.usage_without(replaced, owner));
         let ahead = self.heads_with_kept_quota(owner, order_key);
+        // An allocation that is beyond the quota has none to pass on.
+        let is_exchange = !replaced.iter().any(|held| self.is_beyond_quota(held));
 
         let excesses = Limit::ALL.into_iter().filter_map(|limit| {
             let allowed = quota.of(limit)?;
@@ -155,7 +157,7 @@ impl State {
             let wanted = self.need(claims, limit);
             // The sums of `Usage` wrap.
             let freed = before.of(limit).wrapping_sub(held);
-            if wanted <= freed {
+            if wanted <= freed && is_exchange {
                 return None;
             }
 
@@ -209,7 +211,10 @@ impl State {
 
     /// The amount that the grant of a head adds to its owner's usage. A successor gets back the
     /// amount of its predecessor, or of the vacancy that this has left.
-    fn further_need(&self, head: &Request, limit: Limit) -> u64 {
+    pub(super) fn further_need(&self, head: &Request, limit: Limit) -> u64 {
+        if head.is_placeholder() || head.is_over_quota() {
+            return self.quota_to_keep(head, limit);
+        }
         let need = self.need(&head.claims, limit);
         let Some(guarantee) = head.guarantee() else { return need };
         let vacated = || self.vacancies_for(head).next().map(|vacancy| &vacancy.ended);
@@ -259,7 +264,7 @@ impl State {
 
     /// The amount of a resource that the claims count against a quota. Before the grant the GPU is
     /// unknown, so a whole GPU counts with the largest memory that its claim accepts.
-    fn need(&self, claims: &[Arc<Claim>], limit: Limit) -> u64 {
+    pub(super) fn need(&self, claims: &[Arc<Claim>], limit: Limit) -> u64 {
         let need = |claim: &Arc<Claim>| match (limit, claim.gpus.as_ref().map(|gpus| &gpus.which)) {
             (Limit::Ports, _) => claim.port_count(),
             (Limit::Cpus, _) => claim.cpus.into(),
@@ -291,6 +296,6 @@ impl State {
 }
 
 /// Prefers an excess that no wait can end.
-fn most_lasting(excesses: Vec<Excess>) -> Option<Excess> {
+pub(crate) fn most_lasting(excesses: Vec<Excess>) -> Option<Excess> {
     excesses.into_iter().min_by_key(|excess| !excess.is_beyond_quota())
 }

@@ -101,9 +101,10 @@ impl State {
             && now.since(held.down_since(now)) < Millis(FAILED_STARTS_TIMEOUT_MS)
     }
 
-    /// Whether the worker and the GPUs of the allocation could be granted again.
+    /// Whether the worker and the GPUs of the allocation could be granted to its slot again.
     pub(crate) fn is_in_service(&self, held: &Allocation) -> bool {
         self.worker(&held.worker).is_some_and(|worker| worker.has_in_service(&held.gpus))
+            && !self.is_beyond_quota(held)
     }
 
     /// Whether the holder was warned about its idle GPUs, and can be stopped for that. The leader

@@ -14,6 +14,7 @@ use itertools::Itertools as _;
 
 use super::restart_promises::{self, awaits_predecessor, filled_vacancy, kept_for};
 use crate::make::{ORIGIN, force_now};
+use crate::placement::spread::Spread;
 use crate::*;
 
 type Checked = Result<(), String>;
@@ -477,7 +478,7 @@ impl Step<'_> {
     }
 
     /// Promise 5: a grant does not take its owner beyond a limit. A successor has got its part of
-    /// the quota with its guarantee.
+    /// the quota with its guarantee, and a server that must leave a draining GPU has a deadline.
     fn respects_quota(&self, held: &Allocation) -> Checked {
         if self.was_guaranteed(held) {
             return Ok(());
@@ -485,11 +486,16 @@ impl Step<'_> {
         let is_replaced = |old: &&Arc<Allocation>| {
             old.is_exempt() && self.before.allocation(old.name()).is_some_and(|h| !h.is_exempt())
         };
+        let must_move = |old: &Allocation| {
+            held.is_reconciled()
+                && old.extensions.quota_deadline.is_some()
+                && self.after.worker(&old.worker).is_some_and(|w| w.phase == WorkerPhase::Draining)
+        };
         let vacated = filled_vacancy(self.before, held).map(|vacancy| &vacancy.ended);
         let replaced = self.after.allocations_after(None).filter(is_replaced);
         let before = sum(replaced.chain(vacated).map(|old| amounts(old)));
         let taken = amounts(held).into_iter().zip(before).map(|(new, old)| new.saturating_sub(old));
-        let amounts = taken.zip(held_by(self.after, &held.owner));
+        let amounts = taken.zip(held_by(&without(self.after.clone(), must_move), &held.owner));
         for ((taken, total), limit) in amounts.zip(limits_of(self.after, &held.owner)) {
             let is_allowed = held.grant.preemptible || taken == 0 || total <= limit;
             ensure!(is_allowed, "with {}, {} holds {total} of {limit}", held.name(), held.owner);
@@ -566,10 +572,17 @@ impl Step<'_> {
         let chosen = stops.iter().filter_map(|event| Some(event.allocation()?.preemptible_gang()));
         let chosen = loss(&chosen.sorted().dedup().collect_vec());
 
+        // A claim that spreads prefers a worker with fewer servers to a smaller loss.
+        let spread = Spread::of(self.before, &head.owner, &head.claims);
+        let servers = |name: &_| spread.as_ref().map(|spread| spread.servers_on(claim, name));
+        let is_as_good =
+            |name: &_| places(head).iter().all(|place| servers(name) <= servers(&place.worker));
+
         for others in gangs.into_iter().powerset().filter(|others| loss(others) < chosen) {
-            let table = without(available_to(self.before, head), |h| {
+            let mut table = without(available_to(self.before, head), |h| {
                 others.contains(&h.preemptible_gang())
             });
+            keep_ready(&mut table, is_as_good);
             ensure!(
                 !fits(table, &head.claims),
                 "{} could have lost less than {chosen:?}",
@@ -588,8 +601,8 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// The cluster stops an allocation only after its time, or for a request that may have its idle
-    /// GPUs.
+    /// The cluster stops an allocation only after its time or its deadline, or for a request that
+    /// may have its idle GPUs.
     fn stop_is_justified(&self, held: &Allocation) -> Checked {
         let (name, stop) = (held.name(), held.stop.as_deref().ok_or("a stop has no mark")?);
         let had_grace = self.before.allocation(name).and_then(|old| old.stop.as_ref()?.grace);
@@ -598,7 +611,9 @@ impl Step<'_> {
         let is_justified = match self.command {
             Command::Tick { .. } => {
                 let age = self.after.clock().now.since(held.grant.clock);
+                let is_due = |deadline| deadline <= self.after.clock().now;
                 held.limit.is_some_and(|limit| age >= limit.time)
+                    || held.extensions.quota_deadline.is_some_and(is_due)
             }
             Command::StopIdle { request, idle, .. } => {
                 let head = self.after.request(request).ok_or("nobody waits for the idle GPUs")?;

@@ -22,7 +22,7 @@ use bincode::{BorrowDecode, Encode};
 
 use super::clock::Restart;
 use super::names::Millis;
-use crate::levels::{FEATURE_LEVEL_MIN, SERVICES_LEVEL};
+use crate::levels::{FEATURE_LEVEL_MIN, GUARDS_LEVEL, SERVICES_LEVEL};
 
 const END_TAG: u8 = 0;
 
@@ -99,6 +99,8 @@ extensions! {
         /// The request replaces a server of the same size on a draining or lost worker. Its owner
         /// gains no GPU, so it competes like the request of an owner who has none.
         3 => is_move: bool, since SERVICES_LEVEL;
+        /// The cluster clock until which a placeholder keeps its free place. Only the table sets it.
+        4 => turn_ends: Millis, since GUARDS_LEVEL;
     }
 }
 
@@ -115,6 +117,8 @@ extensions! {
         3 => operator_time: Millis, since FEATURE_LEVEL_MIN;
         /// The quota does not count the allocation while its worker is lost (`exemptions.rs`).
         4 => is_exempt: bool, since SERVICES_LEVEL;
+        /// The cluster clock until which it may keep its owner above a quota (`quota_deadlines.rs`).
+        5 => quota_deadline: Millis, since GUARDS_LEVEL;
     }
 }
 

@@ -116,6 +116,9 @@ pub enum Status {
     /// request takes only resources that are free.
     AwaitsPredecessor,
     Guaranteed(Arc<Guarantee>),
+    /// The owner's servers of `Reconcile` leave too little of its quota. Unlike a request that is
+    /// `OverQuota`, this one keeps none from later requests (`state/server_quota.rs`).
+    BlockedByServers,
 }
 
 /// The place that a request gets once the server that it replaces has ended (`successors.rs`).
@@ -227,8 +230,15 @@ impl Request {
         match &self.status {
             Status::Reserved(reservation) => Some(reservation),
             Status::Guaranteed(guarantee) => Some(&guarantee.reservation),
-            Status::Waiting | Status::OverQuota(_) | Status::AwaitsPredecessor => None,
+            Status::Waiting
+            | Status::OverQuota(_)
+            | Status::AwaitsPredecessor
+            | Status::BlockedByServers => None,
         }
+    }
+
+    pub fn is_over_quota(&self) -> bool {
+        matches!(self.status, Status::OverQuota(_) | Status::BlockedByServers)
     }
 
     pub fn guarantee(&self) -> Option<&Guarantee> {
@@ -328,7 +338,8 @@ fn needs(claim: &Arc<Claim>) -> impl Encode + PartialEq {
 /// Computes the shape of a request.
 pub(crate) fn shape(claims: &[Arc<Claim>], options: RequestOptions) -> Shape {
     // A new extension does not compile until it is hashed or ignored here.
-    let RequestExtensions { is_successor, is_placeholder, is_move: _ } = options.extensions;
+    let RequestExtensions { is_successor, is_placeholder, is_move: _, turn_ends: _ } =
+        options.extensions;
     let mut hasher = Hasher::default();
     if [is_successor, is_placeholder].contains(&Some(true)) {
         hasher.add(&claims[0].name);

@@ -105,11 +105,14 @@ impl Change<'_> {
 
         if let Some(excess) = self.state.excess_of(head) {
             let fit = |state: &State, budget: &mut _| {
-                QueueSearch::of(&state.without_vacancies_for(head), head).fit_on_own_gpus(budget)
+                QueueSearch::of(&state.without_vacancies_for(head), head).fit_at_quota(budget)
             };
             let limit = (!excess.is_beyond_quota()).then_some(excess.limit);
             match self.with_budget(fit) {
                 Some(places) => self.grant(head, places),
+                None if limit.is_some() && self.state.is_blocked_by_servers(head) => {
+                    self.set_status(head, Status::BlockedByServers);
+                }
                 None => self.set_status(head, Status::OverQuota(limit)),
             }
             return true;
@@ -131,7 +134,8 @@ impl Change<'_> {
     /// Makes the head an ordinary waiting one if its status no longer applies, or if its
     /// reservation can no longer be met. Returns whether it has done so.
     fn reset_stale_status(&mut self, head: &Request, changed: Option<&WorkerName>) -> bool {
-        if matches!(head.status, Status::OverQuota(_) | Status::AwaitsPredecessor)
+        if head.is_over_quota()
+            || head.status == Status::AwaitsPredecessor
             || !self.with_budget(|state, budget| state.can_be_met(head, changed, budget))
         {
             // If the head is now the first of its shape, this change schedules it again, and it can
@@ -264,10 +268,10 @@ impl Change<'_> {
                 Event::Released { allocation, .. } => {
                     self.state.schedule_worker_scan(&allocation.worker);
                     self.state.schedule_rivals(&allocation.worker);
-                    self.state.schedule_quota(&allocation.owner);
+                    self.state.schedule_quota_after(allocation);
                 }
                 Event::Allocated(held) => {
-                    self.state.schedule_quota(&held.owner);
+                    self.state.schedule_quota_after(held);
                     // This share may have overtaken a head, which may then reserve the GPU.
                     if held.gpus.iter().any(|gpu| !gpu.exclusive) {
                         self.state.schedule_worker_scan(&held.worker);
@@ -322,7 +326,9 @@ impl Scan {
     fn worker(&self) -> Option<&WorkerName> {
         match self {
             Scan::WorkerChanged(worker) | Scan::ReservationEnded(worker) => Some(worker),
-            Scan::Head(_) | Scan::Owner(_) | Scan::All | Scan::Restart(_) => None,
+            Scan::Head(_) | Scan::Owner(_) | Scan::Servers(_) | Scan::All | Scan::Restart(_) => {
+                None
+            }
         }
     }
 }

@@ -66,8 +66,7 @@ impl State {
         };
         let idle = idle.iter().filter(|held| !held.overdue && (!may_stop || is_allowed(held)));
         let idle = idle.collect_vec();
-        let waits_for_owner =
-            matches!(head.status, Status::OverQuota(_) | Status::AwaitsPredecessor);
+        let waits_for_owner = head.is_over_quota() || head.status == Status::AwaitsPredecessor;
         if idle.is_empty() || head.has_hard_reservation() || waits_for_owner {
             return None;
         }
@@ -81,7 +80,7 @@ impl State {
         // A holder that is already leaving may be enough.
         let may_end = |held: &Allocation| self.is_leaving_for_good(held) || is_idle(held);
         let Clearance { places, holders } =
-            least_loss(QueueSearch::of(self, head), names, may_end, budget)?;
+            least_loss(QueueSearch::of(self, head), names, may_end, |_| 0, budget)?;
 
         let holders = holders.into_iter().filter(|held| is_idle(held)).cloned().collect_vec();
         (!holders.is_empty() && self.has_room_for_reservation(&places)).then_some((places, holders))

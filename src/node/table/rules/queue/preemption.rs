@@ -11,10 +11,12 @@ use itertools::Itertools as _;
 
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
+use crate::levels::GUARDS_LEVEL;
 use crate::limits::{PLACEMENT_CANDIDATES_MAX, PLACEMENT_LOOKAHEAD_MAX, REASON_MAX_BYTES};
 use crate::placement::budget::Budget;
 use crate::placement::candidates::Order;
 use crate::placement::queue_search::{Clearance, QueueSearch, gangs};
+use crate::placement::spread::{self, Spread};
 use crate::placement::worker_copies::{Names, candidates_for};
 use crate::rules::change::{Change, check_token};
 use crate::state::State;
@@ -155,8 +157,19 @@ fn find_victims(
         )
     };
 
-    let Clearance { places, holders } =
-        least_loss(QueueSearch::of(state, head), names, |held| eligible.includes(held), budget)?;
+    let search = QueueSearch::of(state, head);
+    let find = |spread: Option<&Spread>, budget: &mut Budget| {
+        let names = |claim, budget: &mut _| -> Names<'_> {
+            let all = names(claim, budget);
+            Box::new(spread::reorder(spread, claim, all, budget))
+        };
+        let servers_on =
+            |worker: &_| spread.map_or(0, |own| own.servers_on(&head.claims[0], worker));
+        least_loss(search, names, |held| eligible.includes(held), servers_on, budget).ok_or(())
+    };
+    let spread = search.spread().filter(|_| state.feature_level >= GUARDS_LEVEL);
+    let Clearance { places, holders } = spread::with_fallback(spread, budget, find).ok()?;
+
     let gangs = holders.iter().filter_map(|held| held.preemptible_gang()).dedup();
     let victims = gangs.flat_map(|gang| state.preemptible_gang(gang)).cloned().collect_vec();
     (!victims.is_empty() && state.has_room_for_reservation(&places)).then_some((places, victims))
@@ -212,11 +225,13 @@ struct Choice<'a> {
 }
 
 /// Like [`QueueSearch::clear`], but compares several workers, and returns the holders with the
-/// lowest [`Loss`].
+/// lowest [`Loss`]. Only the workers with the fewest `servers_on` them compete, and `names` must
+/// list those first.
 pub(super) fn least_loss<'a>(
     search: QueueSearch<'a>,
     names: impl Fn(&'a Claim, &mut Budget) -> Names<'a>,
     may_end: impl Fn(&Allocation) -> bool,
+    servers_on: impl Fn(&WorkerName) -> u64,
     budget: &mut Budget,
 ) -> Option<Clearance<'a>> {
     let state = search.state;
@@ -228,6 +243,11 @@ pub(super) fn least_loss<'a>(
     let mut found = 0;
     let mut best: Option<Choice<'a>> = None;
     for worker in names(claim, budget).filter_map(|name| state.worker(name)) {
+        let servers_at = |best: &Choice<'_>| servers_on(&best.clearance.places[0].worker);
+        if best.as_ref().is_some_and(|best| servers_at(best) < servers_on(&worker.name)) {
+            break;
+        }
+
         let is_new = seen.insert(&worker.name) && claim.placement.accepts(worker);
         if is_new && let Some(here) = least_loss_on(search, worker, &may_end, budget) {
             found += 1;

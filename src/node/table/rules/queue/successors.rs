@@ -30,7 +30,8 @@
 //! take over the position of a waiting request. That is normally the request for an extra server.
 //! If the quota or the budget allows none, it is a *placeholder*: a request that gets its turn like
 //! any other, but only reserves its place. It is never granted, so it needs no quota. Instead, only
-//! one placeholder of an owner has its turn at a time.
+//! one placeholder of an owner has its turn at a time, and it leaves the queue if no successor
+//! takes its free place within two minutes.
 //!
 //! `tests/scripts/successors` runs these cases.
 
@@ -40,16 +41,20 @@ use std::sync::Arc;
 use crate::command::arguments::Succession;
 use crate::command::outcome::Outcome;
 use crate::command::refusal::Refusal;
+use crate::levels::GUARDS_LEVEL;
+use crate::limits::PLACEHOLDER_TURN_MS;
 use crate::placement::budget::Budget;
 use crate::placement::decision::Grantee;
 use crate::placement::queue_search::QueueSearch;
 use crate::rules::change::Change;
 use crate::state::State;
+use crate::state::quotas::most_lasting;
 use crate::values::allocation::Allocation;
 use crate::values::claim::Claim;
+use crate::values::extensions::RequestExtensions;
 use crate::values::invalid::Invalid;
 use crate::values::lifecycle::StopCause;
-use crate::values::names::{InstanceName, WorkerName};
+use crate::values::names::{InstanceName, Millis, WorkerName};
 use crate::values::place::Place;
 use crate::values::request::{Departure, Guarantee, Request, Reservation, Status};
 use crate::values::vacancy::Vacancy;
@@ -89,6 +94,9 @@ impl Change<'_> {
         self.check_request(claims, succession.known, &to)?;
         let places =
             self.with_budget(|state, budget| find_place(state, &old, claims, &to, budget))?;
+        if !self.state.excesses_in_exchange_for(&old, &to.owner, claims, to.order_key).is_empty() {
+            self.limit_draining_shares(&to.owner, &succession.claim);
+        }
         self.enqueue(claims, options, succession.lease, to)?;
 
         let request = self.state.request(&succession.claim.name).expect("it is queued").clone();
@@ -135,11 +143,20 @@ impl Change<'_> {
     }
 
     /// Reserves the place that a placeholder would be granted now. Returns false if there is none.
-    pub(super) fn keep_free_place(&mut self, head: &Request, changed: Option<&WorkerName>) -> bool {
+    pub(super) fn keep_free_place(
+        &mut self,
+        head: &Arc<Request>,
+        changed: Option<&WorkerName>,
+    ) -> bool {
         let fits_in_reservation = |state: &State, budget: &mut _| {
             QueueSearch::of(state, head).fit_in_reservation(head.places().first()?, budget)
         };
         if self.with_budget(fits_in_reservation).is_some() {
+            self.limit_turn(head);
+            return true;
+        }
+        if head.extensions.turn_ends.is_some() {
+            self.set_turn_end(head, None);
             return true;
         }
 
@@ -149,6 +166,28 @@ impl Change<'_> {
         let reservation = Reservation { places, is_hard: true };
         self.set_status(head, Status::Reserved(Arc::new(reservation)));
         true
+    }
+
+    /// Starts the time for which a placeholder keeps its free place, or ends it. The owner can renew
+    /// the lease of the placeholder, so that is no limit.
+    fn limit_turn(&mut self, head: &Arc<Request>) {
+        let now = self.state.clock.now;
+        match head.extensions.turn_ends {
+            None if self.state.feature_level >= GUARDS_LEVEL => {
+                self.set_turn_end(head, Some(Millis(now.0 + PLACEHOLDER_TURN_MS)));
+            }
+            Some(end) if end <= now => {
+                let reason = "no successor has taken its place".into();
+                self.dequeue(head, Departure::Stopped { reason });
+            }
+            None | Some(_) => {}
+        }
+    }
+
+    fn set_turn_end(&mut self, head: &Request, turn_ends: Option<Millis>) {
+        let extensions = RequestExtensions { turn_ends, ..head.extensions };
+        let head = self.change_head(Request { extensions, ..head.clone() });
+        self.state.queue.scans.schedule_head(head.order_key());
     }
 
     /// Grants a successor whose predecessor has ended, or ends a guarantee that cannot be kept.
@@ -231,11 +270,19 @@ fn find_place(
         return Ok(places);
     }
 
-    match state.excess_in_exchange_for(old, &to.owner, claims, to.order_key) {
-        Some(excess) => search.fit_on_own_gpus(budget).ok_or(Refusal::OverQuota(excess)),
-        None => {
-            let no_place = || Refusal::NoPlaceForSuccessor { name: old.name().clone() };
-            search.fit(Some(&old.worker), budget).ok_or_else(no_place)
+    let no_place = || Refusal::NoPlaceForSuccessor { name: old.name().clone() };
+    let excesses = state.excesses_in_exchange_for(old, &to.owner, claims, to.order_key);
+    let Some(excess) = most_lasting(excesses.clone()) else {
+        return search.fit(Some(&old.worker), budget).ok_or_else(no_place);
+    };
+    if let Some(places) = search.fit_on_own_gpus(budget) {
+        return Ok(places);
+    }
+
+    match state.draining_shares(&to.owner, claims) {
+        Some(draining) if draining.allows(&excesses) => {
+            search.fit_instead_of(&draining, budget).ok_or_else(no_place)
         }
+        _ => Err(Refusal::OverQuota(excess)),
     }
 }

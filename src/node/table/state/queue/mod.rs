@@ -82,6 +82,7 @@ pub(crate) struct Queue {
     pub(crate) first_of_shape: MultiMap<(ResourceKind, NamedWorker), OrderKey>,
     pub(crate) over_quota: MultiMap<(Owner, Limit), OrderKey>,
     pub(crate) over_quota_on: MultiMap<NamedWorker, OrderKey>,
+    pub(crate) blocked_by_servers: MultiMap<Owner, OrderKey>,
     pub(crate) reserved_by: MultiMap<Owner, OrderKey>,
     pub(crate) reserved_on: MultiMap<WorkerName, OrderKey>,
     /// The number of reservations on each worker that has any.
@@ -249,14 +250,13 @@ impl Queue {
                 for named in named_workers(&head.claims) {
                     self.over_quota_on.set(named, order_key, is_present);
                 }
-
-                // A second share of the same GPU needs no further quota, so it may still fit.
-                if let Some(claim) = single_share(&head.claims)
-                    && *limit == Limit::Gpus
-                {
-                    let key = (ResourceKind::Gpus, claim.placement.worker().cloned());
-                    self.first_of_shape.set(key, order_key, is_present);
+                if *limit == Limit::Gpus {
+                    self.index_share(head, is_present);
                 }
+            }
+            Status::BlockedByServers => {
+                self.blocked_by_servers.set(owner.clone(), order_key, is_present);
+                self.index_share(head, is_present);
             }
             Status::Reserved(_) | Status::Guaranteed(_) => {
                 let reservation = head.reservation().expect("both have one");
@@ -273,6 +273,14 @@ impl Queue {
                     }
                 }
             }
+        }
+    }
+
+    /// A second share of the same GPU needs no further quota, so a head over quota may still fit.
+    fn index_share(&mut self, head: &Request, is_present: bool) {
+        if let Some(claim) = single_share(&head.claims) {
+            let key = (ResourceKind::Gpus, claim.placement.worker().cloned());
+            self.first_of_shape.set(key, head.order_key(), is_present);
         }
     }
 

@@ -32,6 +32,8 @@ pub enum Scan {
     /// The request that arrived at this revision may fit into the vacancies of its slots. It need
     /// not be a head, and the cursor is before all requests of the vacancy's priority.
     Restart(Revision),
+    /// The owner's servers of `Reconcile` have changed. The scan covers the heads that they block.
+    Servers(Owner),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -4,6 +4,7 @@ use super::ResourceKind;
 use super::scans::Scan;
 use crate::state::State;
 use crate::state::worker::Worker;
+use crate::values::allocation::Allocation;
 use crate::values::names::WorkerName;
 use crate::values::owner::Owner;
 use crate::values::quota::Limit;
@@ -24,6 +25,7 @@ impl State {
                     .filter(|order_key| queue.heads.contains(order_key));
             }
             Scan::Owner(owner) => return queue.reserved_by.first_from(owner, cursor),
+            Scan::Servers(owner) => return queue.blocked_by_servers.first_from(owner, cursor),
             Scan::All => return queue.heads.get_next(&cursor).copied(),
             Scan::Restart(_) => return None,
             Scan::ReservationEnded(name) => (name, true),
@@ -115,6 +117,16 @@ impl State {
         let priority = self.vacancies_for(request).map(|vacancy| vacancy.ended.priority).max();
         if let Some(priority) = priority {
             self.queue.scans.schedule(Scan::Restart(request.arrived), OrderKey::first_of(priority));
+        }
+    }
+
+    /// Like [`State::schedule_quota`], after the quota has begun or ceased to count `held`.
+    pub(crate) fn schedule_quota_after(&mut self, held: &Allocation) {
+        self.schedule_quota(&held.owner);
+        if held.is_reconciled()
+            && let Some(first) = self.queue.blocked_by_servers.first(&held.owner)
+        {
+            self.queue.scans.schedule(Scan::Servers(held.owner.clone()), first);
         }
     }
 

@@ -1,0 +1,91 @@
+//! Checks two promises about the quota of GPUs over time. It counts the GPUs itself.
+//!
+//! - A request that its owner's servers keep out of the quota delays no other request.
+//! - An owner holds more than its quota for at most an hour, unless an operator has caused that.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+use portwarden_table::{
+    Allocation, GpuChoice, GpuShare, Limit, Millis, Owner, RECONCILED_LABEL, Request, State,
+    WaitReason,
+};
+
+/// An hour, and the time until the table has acted.
+const EXCESS_MAX_MS: u64 = 3_610_000;
+
+#[derive(Default)]
+pub struct QuotaChecker {
+    /// The most GPUs that each owner may keep: its quota, or its usage at the time it was set.
+    allowed: BTreeMap<Owner, usize>,
+    excess_since: BTreeMap<Owner, Millis>,
+}
+
+impl QuotaChecker {
+    /// Call this after each change of a quota or a team.
+    pub fn on_quota(&mut self, state: &State) {
+        // A team also gets the servers of a new member, as they restart.
+        let own = state.quotas().filter(|(owner, _)| !owner.as_str().starts_with('@'));
+        let allowed = own.filter_map(|(owner, quota)| {
+            let held = state.usage_of(owner).gpus.max(gpus_of(state, owner, |_| true) as u64);
+            Some((owner.clone(), quota.gpus?.max(held) as usize))
+        });
+        self.allowed = allowed.collect();
+        self.excess_since.clear();
+    }
+
+    pub fn check(&mut self, state: &State) -> Result<(), String> {
+        let now = state.clock().now;
+        for (owner, allowed) in &self.allowed {
+            let held = gpus_of(state, owner, |held| held.marks().stop.is_none());
+            if held <= *allowed {
+                self.excess_since.remove(owner);
+            } else if now.0 - self.excess_since.entry(owner.clone()).or_insert(now).0
+                > EXCESS_MAX_MS
+            {
+                return Err(format!("{owner} keeps {held} of {allowed} GPUs"));
+            }
+        }
+
+        let limited = state.requests().filter(|r| state.quota_of(&r.owner).gpus.is_some());
+        for request in limited {
+            if state
+                .requests()
+                .any(|other| other.owner == request.owner && is_kept_out(state, other))
+                && let WaitReason::Quota(excess) = state.clone().wait_reason(request)
+                && let Some(first) = excess.kept_for.and_then(|name| state.request(&name))
+                && excess.limit == Limit::Gpus
+                && is_kept_out(state, first)
+            {
+                return Err(format!("{} waits for {}", request.name(), first.name()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether the request is for whole GPUs, and too large for the quota that the servers leave.
+fn is_kept_out(state: &State, request: &Request) -> bool {
+    let claim = &request.claims[0];
+    let Some(GpuChoice::Count(wanted, GpuShare::Exclusive)) = claim.gpus.as_ref().map(|g| &g.which)
+    else {
+        return false;
+    };
+
+    let is_other_server = |held: &Allocation| {
+        held.claim.labels.contains_key(RECONCILED_LABEL)
+            && held.claim.slot != claim.slot
+            && !held.is_out_of_contact()
+    };
+    let needed = gpus_of(state, &request.owner, is_other_server) as u64 + u64::from(*wanted);
+    let has_no_place = request.guarantee().is_none() && !request.is_placeholder();
+    has_no_place && state.quota_of(&request.owner).gpus.is_some_and(|quota| needed > quota)
+}
+
+fn gpus_of(state: &State, owner: &Owner, counts: impl Fn(&Allocation) -> bool) -> usize {
+    let is_own = |held: &&Arc<Allocation>| held.owner == *owner && !held.grant.preemptible;
+    let all = state.allocations_after(None).filter(is_own).filter(|held| counts(held));
+    let gpus = all.flat_map(|held| held.gpus.iter().map(|gpu| (&held.worker, gpu.index)));
+    gpus.sorted().dedup().count()
+}

@@ -1,0 +1,160 @@
+//! The part of a quota that the servers of `Reconcile` hold. They do not end like jobs, so a request
+//! gains nothing by keeping the rest of the quota while they are in its way.
+//!
+//! # Example
+//!
+//! ann has a quota of 6 GPUs, a server on 4, and a job on 1. Each of these requests must wait:
+//!
+//! ```text
+//! request                           it keeps from her later requests
+//! 2 GPUs                            2, because it starts when the job has ended
+//! 4 GPUs                            nothing
+//! 6 GPUs, the server's new version  2, because it can then replace the server
+//! ```
+//!
+//! `tests/scripts/quota_of_servers` runs these cases.
+
+use imbl::OrdMap;
+
+use super::State;
+use super::indexes::count;
+use super::servers::RECONCILED_LABEL;
+use super::worker::Gpu;
+use crate::levels::GUARDS_LEVEL;
+use crate::limits::PLACEMENT_CANDIDATES_MAX;
+use crate::values::allocation::Allocation;
+use crate::values::claim::single_share;
+use crate::values::names::WorkerName;
+use crate::values::owner::Owner;
+use crate::values::quota::{Limit, Usage};
+use crate::values::request::Request;
+use crate::values::worker_spec::GpuShare;
+
+/// The usage of each owner's servers of `Reconcile`, and of their vacancies. A clone is O(1).
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct ServerUsage {
+    sums: OrdMap<Owner, Usage>,
+    /// The number of an owner's servers that share each GPU.
+    shares: OrdMap<(Owner, WorkerName, u32), u64>,
+}
+
+impl ServerUsage {
+    /// Adds an allocation or subtracts it, if it is such a server.
+    pub(super) fn count(&mut self, held: &Allocation, is_added: bool) {
+        if !held.is_reconciled() {
+            return;
+        }
+
+        let mut repeated = 0;
+        for gpu in held.gpus.iter().filter(|gpu| !gpu.exclusive) {
+            let key = (held.owner.clone(), held.worker.clone(), gpu.index);
+            let others = self.shares.get(&key).map_or(0, |all| all - u64::from(!is_added));
+            repeated += u64::from(others > 0);
+            count(&mut self.shares, &key, is_added);
+        }
+
+        let sum = self.sums.entry(held.owner.clone()).or_default();
+        sum.count(held, is_added);
+        sum.gpus = if is_added { sum.gpus - repeated } else { sum.gpus.wrapping_add(repeated) };
+        if *sum == Usage::default() {
+            self.sums.remove(&held.owner);
+        }
+    }
+}
+
+impl Allocation {
+    /// Whether this is a server of `Reconcile` that counts towards a quota.
+    pub(crate) fn is_reconciled(&self) -> bool {
+        self.claim.labels.contains_key(RECONCILED_LABEL) && !self.grant.preemptible
+    }
+}
+
+impl State {
+    /// Whether the owner's servers leave this head too little quota for any use of it.
+    pub(crate) fn is_blocked_by_servers(&self, head: &Request) -> bool {
+        let quota = self.quota_of(&head.owner);
+        let mut limits = Limit::ALL.into_iter().filter(|limit| quota.of(*limit).is_some());
+        self.feature_level >= GUARDS_LEVEL
+            && limits.all(|limit| self.quota_to_keep(head, limit) == 0)
+    }
+
+    /// The amount that later requests must leave for a placeholder, or a head that is over quota.
+    pub(super) fn quota_to_keep(&self, head: &Request, limit: Limit) -> u64 {
+        let need = |limit| self.need(&head.claims, limit);
+        if self.feature_level < GUARDS_LEVEL
+            || !head.is_placeholder() && self.fits_beside_servers(head, need)
+        {
+            return need(limit);
+        }
+
+        let Some(old) = self.server_of_other_version(head) else { return 0 };
+        let mut returned = Usage::default();
+        returned.count(old, true);
+        let growth = |limit| need(limit).saturating_sub(returned.of(limit));
+        if self.fits_beside_servers(head, growth) { growth(limit) } else { 0 }
+    }
+
+    /// Whether the quota would have these amounts left once the owner's jobs have ended.
+    fn fits_beside_servers(&self, head: &Request, amount: impl Fn(Limit) -> u64) -> bool {
+        // The grant of the head frees the quota of the earlier servers of its slots.
+        let mut servers = self.indexes.server_usage.clone();
+        let kept = head.slots().flat_map(|slot| self.places_kept_for(slot));
+        let exempted = self.exempted_by(&head.owner, &head.claims);
+        for held in kept.chain(&exempted).filter(|held| held.owner == head.owner) {
+            servers.count(held, false);
+        }
+
+        let quota = self.quota_of(&head.owner);
+        let usage = servers.sums.get(&head.owner).copied().unwrap_or_default();
+        Limit::ALL.into_iter().all(|limit| {
+            let left =
+                quota.of(limit).map_or(u64::MAX, |most| most.saturating_sub(usage.of(limit)));
+            amount(limit) <= left || limit == Limit::Gpus && self.could_join_servers(head)
+        })
+    }
+
+    /// Whether the head is for a share, and fits on a GPU of its owner's servers once the owner's
+    /// jobs have left it. It needs no further GPU of the quota then.
+    fn could_join_servers(&self, head: &Request) -> bool {
+        let request = single_share(&head.claims).and_then(|claim| claim.gpus.as_ref());
+        let Some(wanted) = request.and_then(|request| request.which.largest_share_bytes()) else {
+            return false;
+        };
+
+        let bytes_of_job = |(name, share)| match (self.allocation(name), share) {
+            (Some(held), GpuShare::MemoryBytes(bytes))
+                if held.owner == head.owner && !held.is_reconciled() =>
+            {
+                bytes
+            }
+            _ => 0,
+        };
+        self.shared_gpus_of_servers(&head.owner).any(|(_, gpu)| {
+            let of_jobs: u64 = gpu.holders().map(bytes_of_job).sum();
+            of_jobs > 0 && wanted <= gpu.free_bytes() + of_jobs
+        })
+    }
+
+    /// A server that the head may replace, because it belongs to another version of its service.
+    fn server_of_other_version(&self, head: &Request) -> Option<&Allocation> {
+        let labels = &head.claims[0].labels;
+        let service = (labels.get(RECONCILED_LABEL)?.clone(), head.requested_by.clone());
+        let names = self.indexes.reconciled.0.get(&service)?.iter();
+        let mut servers = names.take(PLACEMENT_CANDIDATES_MAX).filter_map(|n| self.allocation(n));
+        let old = servers.find(|held| held.stop.is_none() && held.claim.labels != *labels)?;
+        Some(old)
+    }
+
+    /// Lists up to [`PLACEMENT_CANDIDATES_MAX`] GPUs of which the owner's servers have shares.
+    pub(super) fn shared_gpus_of_servers<'a>(
+        &'a self,
+        owner: &'a Owner,
+    ) -> impl Iterator<Item = (&'a WorkerName, &'a Gpu)> {
+        let all =
+            self.indexes.server_usage.shares.range((owner.clone(), WorkerName::lowest(), 0)..);
+        let own = all.take_while(move |((of, ..), _)| of == owner).take(PLACEMENT_CANDIDATES_MAX);
+        own.filter_map(|((_, worker, index), _)| {
+            Some((worker, self.worker(worker)?.gpus.iter().find(|gpu| gpu.index == *index)?))
+        })
+    }
+}
