@@ -119,7 +119,7 @@ impl TableStats {
             }
 
             let reserved: BTreeSet<_> =
-                state.reserved_gpus(&worker.name).map(|(index, _)| index).collect();
+                state.kept_gpus(&worker.name).map(|(index, _)| index).collect();
             for gpu in &worker.gpus {
                 stats.load.gpus += 1;
                 stats.gpu_bytes += gpu.capacity_bytes;

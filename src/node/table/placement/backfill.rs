@@ -30,7 +30,7 @@ use crate::values::counted_resources::Counted;
 use crate::values::horizon::Horizon;
 use crate::values::names::{InstanceName, Millis};
 use crate::values::place::Resources;
-use crate::values::request::{Request, Standing};
+use crate::values::request::{OrderKey, Request, Standing};
 
 /// The time for which backfilling expects a holder without a time limit to continue.
 const UNKNOWN_REMAINING: Millis = Millis(900_000);
@@ -199,6 +199,12 @@ impl State {
                     })
             })
         })
+    }
+
+    /// Whether a grant at this position in the queue keeps an earlier head waiting.
+    pub(crate) fn passes_head(&self, new: &Allocation, order_key: OrderKey) -> bool {
+        !order_key.preemptible
+            && self.heads_waiting_for(new).any(|head| head.order_key() < order_key)
     }
 
     /// The head that limits the remaining time of a backfilled allocation the most, and that limit.

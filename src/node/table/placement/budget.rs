@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use super::backfill::Loan;
 use crate::limits::PLACEMENT_STEPS_MAX;
+use crate::values::allocation::{HeldGpu, HeldPort};
 use crate::values::gpu_filter::GpuFilter;
 use crate::values::names::Revision;
 
@@ -27,6 +28,8 @@ pub(super) const LINKS_PER_STEP: u64 = 64;
 
 /// The steps to copy a worker, or to add or remove a holder on a copy.
 pub(crate) const COPY_STEPS: u64 = 5;
+/// The overhead to add a holder to a worker or to one of its GPUs, or to remove it.
+const HOLDER_STEPS: u64 = 10;
 /// The steps to add a worker to the index of free capacity, for each of its scopes.
 pub(super) const INDEXING_STEPS: u64 = 30;
 
@@ -37,6 +40,11 @@ const STEPS_PER_UNIT: u64 = 16;
 /// The steps to compare one model with the names in a filter.
 pub(super) fn model_steps(filter: &GpuFilter) -> u64 {
     filter.model_bytes().div_ceil(2) as u64
+}
+
+/// The overhead to take or to free these resources on a copy of a worker.
+pub(super) fn holding_steps(ports: &[HeldPort], gpus: &[HeldGpu]) -> u64 {
+    HOLDER_STEPS * (1 + gpus.len() as u64) + PORT_STEPS * ports.len() as u64
 }
 
 /// The budget of one search. The table does not change during a search.

@@ -5,7 +5,7 @@
 //!
 //! - The owner is at its quota of GPUs, but may get another share of a GPU that it already uses.
 //! - A requested port is closing, and may be kept for this claim.
-//! - Resources of a planned worker are reserved for a waiting request, or for a restart.
+//! - Resources of a planned worker are kept for somebody.
 //! - A planned worker shares ports with another one at the same address.
 
 use std::sync::Arc;
@@ -13,15 +13,16 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::budget::Budget;
+use super::claimant::{Claimant, QueueSearch, Rank};
 use super::gang::Plan;
-use super::queue_search::{OpenVacancies, QueueSearch};
 use super::spread::{self, Spread};
 use crate::command::refusal::Refusal;
 use crate::state::State;
+use crate::state::kept_places::KeptPlace;
 use crate::state::queue::ResourceKind;
 use crate::values::allocation::Allocation;
 use crate::values::claim::Claim;
-use crate::values::names::{Millis, WorkerName};
+use crate::values::names::{LeaseId, Millis, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::place::Place;
 use crate::values::request::{OrderKey, RequestOptions};
@@ -37,10 +38,6 @@ pub(crate) struct Grantee {
     pub confirm_within: Millis,
     /// The time that the request has spent in the queue.
     pub waited: Millis,
-    /// The claims get the vacancies of their slots, so they take nothing from any reservation.
-    pub fills_vacancies: bool,
-    /// Otherwise, the vacancies on the chosen workers that were open to a waiting restart.
-    pub open_vacancies: Vec<Arc<Vacancy>>,
 }
 
 impl Grantee {
@@ -57,15 +54,35 @@ impl Grantee {
             claims,
             owner: &self.owner,
             order_key: self.order_key,
-            priority: self.options.priority_over_vacancies(),
+            rank: Rank::of(self.options),
             time: self.options.time,
-            open: OpenVacancies::None,
+            claimant: Claimant::New,
         }
     }
 }
 
 /// The resources that the claims of a request get. It is valid until a worker changes.
-pub(crate) struct Decision(Found);
+pub(crate) struct Decision {
+    found: Found,
+    pub entitlement: Entitlement,
+}
+
+/// The reason why a request gets its places.
+#[derive(Clone)]
+pub(crate) enum Entitlement {
+    /// The places were kept for the request, so it takes nothing from any other.
+    Kept,
+    /// It is the request's turn. The places may overlap these vacancies, which were open to it.
+    Turn(Vec<Arc<Vacancy>>),
+}
+
+/// The result of placing a new request.
+#[allow(clippy::large_enum_variant)] // one exists at a time
+pub(crate) enum Placed {
+    Now(Decision),
+    /// The request must wait in the queue, on this lease.
+    Later(LeaseId),
+}
 
 #[allow(clippy::large_enum_variant)] // one exists at a time, and most are plans
 enum Found {
@@ -114,7 +131,7 @@ pub(crate) fn decide(
     if state.needs_dispatch() && is_promised(search, &found) {
         return Err(unplaced(Refusal::Overloaded, claims.len()));
     }
-    Ok(Decision(found))
+    Ok(Decision { found, entitlement: Entitlement::Turn(Vec::new()) })
 }
 
 /// Whether the table has nothing that a [`Plan`] ignores.
@@ -124,8 +141,7 @@ fn is_unobstructed(state: &State) -> bool {
         && state.indexes.contested_addresses.is_empty()
 }
 
-/// Keeps the plan, unless it may take resources that are reserved for an earlier head or a restart,
-/// or a port that another worker has at the same address.
+/// Keeps the plan, unless it may take a kept place, or a port of a worker's rival.
 fn avoid_obstacles(
     search: QueueSearch<'_>,
     plan: Plan,
@@ -133,11 +149,13 @@ fn avoid_obstacles(
 ) -> Result<Found, Refusal> {
     let refusal = plan.workers().find_map(|(i, worker)| {
         let claim = &search.claims[i];
-        if let Some(head) = search.rival_on(worker, claim, budget) {
-            return Some(Refusal::Reserved { name: claim.name.clone(), request: head.clone() });
-        }
-        let vacancy = search.rival_vacancy_on(worker, claim)?.clone();
-        Some(Refusal::ReservedForRestart { name: claim.name.clone(), vacancy })
+        let name = claim.name.clone();
+        Some(match search.obstacles_on(worker, claim, budget).next()? {
+            KeptPlace::Reservation(head) => Refusal::Reserved { name, request: head.clone() },
+            KeptPlace::Vacancy(vacancy) => {
+                Refusal::ReservedForRestart { name, vacancy: vacancy.clone() }
+            }
+        })
     });
     let refusal = refusal.or_else(|| refusal_for_shared_ports(search, &plan));
     let Some(refusal) = refusal else { return Ok(Found::Plan(plan)) };
@@ -188,14 +206,14 @@ fn is_promised(search: QueueSearch<'_>, found: &Found) -> bool {
 
 impl Decision {
     /// Accepts the places that a [`QueueSearch`] has found.
-    pub fn from_places(places: Vec<Place>) -> Decision {
-        Decision(Found::Places(places))
+    pub fn from_places(places: Vec<Place>, entitlement: Entitlement) -> Decision {
+        Decision { found: Found::Places(places), entitlement }
     }
 
     /// Takes the resources from the workers. Returns the position and the place of each claim, in
     /// the order of the request.
     pub fn take(self, state: &mut State, claims: &[Arc<Claim>]) -> SmallVec<(usize, Place), 1> {
-        let places = match self.0 {
+        let places = match self.found {
             Found::Plan(plan) => return plan.take(state, claims),
             Found::Places(places) => places,
         };

@@ -7,9 +7,9 @@ use itertools::Itertools as _;
 
 use super::budget::Budget;
 use super::candidates;
+use super::claimant::{Claimant, QueueSearch, Rank};
 use super::gpus::{self, FeasibleGpus};
 use super::ports::ports_to_examine;
-use super::queue_search::{OpenVacancies, QueueSearch};
 use super::spread::{self, Spread};
 use super::worker_search::{fits, place};
 use crate::command::shortage::{KINDS_SHOWN, Lack};
@@ -17,6 +17,7 @@ use crate::limits::{
     EXPLAINED_WORKERS_MAX, GPU_KINDS_MAX, PLACEMENT_CANDIDATES_MAX, PLACEMENT_PORTS_MAX,
 };
 use crate::state::State;
+use crate::state::kept_places::KeptPlace;
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::Allocation;
 use crate::values::claim::{Claim, GpuChoice, GpuRequest, Placement, Policy};
@@ -91,21 +92,22 @@ fn verdicts(state: &State, claim: &Claim, spread: Option<&Spread>) -> (u64, Vec<
         claims: &[],
         owner,
         order_key,
-        priority: Some(0),
+        rank: Rank::Priority(0),
         time: None,
-        open: OpenVacancies::None,
+        claimant: Claimant::New,
     };
 
     let check = |worker: &Worker| {
         let fit = |on: &Worker| fits(on, claim, &mut Budget::default()).map(drop);
         let budget = &mut Budget::default();
-        let rival = match search.rival_on(&worker.name, claim, budget) {
-            Some(head) => {
-                Some(format!("{}, which waits in the queue", head.owner.qualify(head.name())))
-            }
-            None => search.rival_vacancy_on(&worker.name, claim).map(ToString::to_string),
-        };
-        let obstacle = rival.map(|rival| format!("is reserved for {rival}")).or_else(|| {
+        let kept_for =
+            search.obstacles_on(&worker.name, claim, budget).next().map(|kept| match kept {
+                KeptPlace::Reservation(head) => {
+                    format!("{}, which waits in the queue", head.owner.qualify(head.name()))
+                }
+                KeptPlace::Vacancy(vacancy) => vacancy.to_string(),
+            });
+        let obstacle = kept_for.map(|whom| format!("is reserved for {whom}")).or_else(|| {
             let other = &state.rivals_of(&worker.name).first().copied()?.worker;
             Some(format!("lacks ports that worker {other} has at the same address"))
         });

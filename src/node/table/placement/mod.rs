@@ -30,12 +30,14 @@
 //! 3. [`gpus`] and [`ports`] choose the resources on that worker.
 //!
 //! [`gang`] places the claims of one request together, and [`worker_copies`] lets the queue place
-//! them on modified copies of workers. Every search is limited, and a refusal names the limit that
-//! has ended it. All replicas must choose the same worker, so the code uses integers only.
+//! them on modified copies of workers. [`claimant`] decides who may use a place that is kept for
+//! somebody. Every search is limited, and a refusal names the limit that has ended it. All replicas
+//! must choose the same worker, so the code uses integers only.
 
 mod backfill;
 pub(crate) mod budget;
 pub(crate) mod candidates;
+pub(crate) mod claimant;
 pub(crate) mod decision;
 pub(crate) mod explain;
 pub(crate) mod gang;

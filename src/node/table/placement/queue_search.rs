@@ -1,9 +1,8 @@
 //! The search for the place of a request: one that is free now, or one that will be free when some
 //! holders have ended.
 //!
-//! The search runs the ordinary placement on copies of a few workers. On a copy, the resources that
-//! are reserved for earlier heads or for restarts are marked as held, and the allocations that the
-//! request may wait for are removed.
+//! The search runs the ordinary placement on the claimant's views of a few workers (`claimant.rs`).
+//! To find a later place, it first removes the allocations that the request may wait for.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -15,8 +14,9 @@ use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 
 use super::backfill::EXAMINE_HOLDER_STEPS;
-use super::budget::{Budget, COPY_STEPS, LOOKUP_STEPS, PORT_STEPS};
+use super::budget::{Budget, COPY_STEPS, PORT_STEPS, holding_steps};
 use super::candidates::Order;
+use super::claimant::QueueSearch;
 use super::spread::{self, Spread};
 use super::worker_copies::{Names, candidates_for, have_ports, place_among, suitable, usable_gpus};
 use crate::command::refusal::Refusal;
@@ -24,57 +24,16 @@ use crate::command::shortage::Shortage;
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::state::State;
 use crate::state::worker::{Gpu, Worker, WorkerPhase};
-use crate::values::allocation::{Allocation, HeldGpu, HeldPort};
+use crate::values::allocation::Allocation;
 use crate::values::claim::{Claim, GpuChoice, Ports, single_share};
 use crate::values::counted_resources::Counted;
-use crate::values::names::{InstanceName, Millis, Port, WorkerName};
-use crate::values::owner::Owner;
+use crate::values::names::{InstanceName, Port, WorkerName};
 use crate::values::place::{Place, Resources};
 use crate::values::quota::{Excess, Limit};
-use crate::values::request::{OrderKey, Request};
-use crate::values::vacancy::Vacancy;
+use crate::values::request::Request;
 
-/// The overhead to add a holder to a worker or to one of its GPUs, or to remove it.
-const HOLDER_STEPS: u64 = 10;
 /// The overhead to put a holder back, on another copy.
 const PUT_BACK_HOLDER_STEPS: u64 = 80;
-
-/// A search for the places of some claims, which respects the reservations of all heads before
-/// `order_key`.
-#[derive(Clone, Copy)]
-pub(crate) struct QueueSearch<'a> {
-    pub state: &'a State,
-    pub claims: &'a [Arc<Claim>],
-    pub owner: &'a Owner,
-    pub order_key: OrderKey,
-    /// The claims may use the vacancies of lower priorities. With `None`, they may use none.
-    pub priority: Option<i32>,
-    /// The time limit, with which the claims may backfill.
-    pub time: Option<Millis>,
-    pub open: OpenVacancies<'a>,
-}
-
-/// The vacancies that a search may use whatever their priority is.
-#[derive(Clone, Copy)]
-pub(crate) enum OpenVacancies<'a> {
-    None,
-    /// Those that are kept for this waiting request.
-    Own(&'a Request),
-    /// In addition, those that [yield](State::yields_to) to it.
-    OwnAndLater(&'a Request),
-}
-
-impl OpenVacancies<'_> {
-    pub(crate) fn includes(self, state: &State, vacancy: &Vacancy) -> bool {
-        match self {
-            OpenVacancies::None => false,
-            OpenVacancies::Own(request) => state.is_kept_for(vacancy, request),
-            OpenVacancies::OwnAndLater(request) => {
-                state.is_kept_for(vacancy, request) || state.yields_to(vacancy, request)
-            }
-        }
-    }
-}
 
 /// A place for each claim, and the allocations that have to end first.
 pub(crate) struct Clearance<'a> {
@@ -85,202 +44,6 @@ pub(crate) struct Clearance<'a> {
 type Copies = OrdMap<WorkerName, Arc<Worker>>;
 
 impl<'a> QueueSearch<'a> {
-    pub(crate) fn of(state: &'a State, request: &'a Request) -> Self {
-        QueueSearch {
-            state,
-            claims: &request.claims,
-            owner: &request.owner,
-            order_key: request.order_key(),
-            priority: request.options().priority_over_vacancies(),
-            time: request.time,
-            open: OpenVacancies::Own(request),
-        }
-    }
-
-    pub(crate) fn ignoring_vacancies(self) -> Self {
-        QueueSearch { priority: Some(i32::MAX), ..self }
-    }
-
-    /// The vacancies on this worker that the request must respect.
-    fn vacancies_on(self, worker: &WorkerName) -> impl Iterator<Item = &'a Arc<Vacancy>> + use<'a> {
-        let all = self.state.vacancies_on(worker);
-        all.filter(move |vacancy| {
-            Some(vacancy.ended.priority) >= self.priority
-                && !self.open.includes(self.state, vacancy)
-        })
-    }
-
-    /// Like [`QueueSearch::rival_on`], for a vacancy.
-    pub(crate) fn rival_vacancy_on(
-        self,
-        worker: &WorkerName,
-        claim: &Claim,
-    ) -> Option<&'a Arc<Vacancy>> {
-        if claim.has_only_ports() {
-            return None;
-        }
-        self.vacancies_on(worker).find(|vacancy| {
-            let other = &vacancy.ended.claim;
-            claim.gpus.is_some() && other.gpus.is_some()
-                || self.state.worker(worker).is_some_and(|on| on.competes(claim, other))
-        })
-    }
-
-    /// The earlier heads whose reservations on this worker the request must respect.
-    pub(crate) fn ahead_on(
-        self,
-        worker: &WorkerName,
-        budget: &mut Budget,
-    ) -> Vec<&'a Arc<Request>> {
-        self.earlier_on(worker).filter(|head| !self.may_borrow_from(head, budget)).collect()
-    }
-
-    /// The earlier heads with reservations on this worker, including those that lend them.
-    fn earlier_on(self, worker: &WorkerName) -> impl Iterator<Item = &'a Arc<Request>> + use<'a> {
-        let QueueSearch { state, order_key, .. } = self;
-        let is_ignored = planted::is(Bug::ReservationIgnored)
-            || order_key.preemptible && planted::is(Bug::VictimsPlaceIsLent);
-        let all = state.queue.reserved_on.values(worker.clone());
-        let earlier = all.take_while(move |head| !is_ignored && *head < order_key);
-        let is_heeded = |head: &&Arc<Request>| {
-            !planted::is(Bug::GuaranteeIgnored) || head.guarantee().is_none()
-        };
-        earlier.map(|head| state.queue.get(head.arrived)).filter(is_heeded)
-    }
-
-    /// Whether the head lends its reserved resources to this request. That can depend on all
-    /// holders of its workers, so the budget caches the conditions.
-    fn may_borrow_from(self, head: &Request, budget: &mut Budget) -> bool {
-        let QueueSearch { state, order_key, time, .. } = self;
-        budget.add_overhead(LOOKUP_STEPS);
-        if head.has_hard_reservation() {
-            return false;
-        }
-        if order_key.preemptible {
-            return true;
-        }
-        if !budget.loans.contains_key(&head.arrived) {
-            budget.add_overhead(state.obstacle_steps(head));
-        }
-        let loan = budget.loans.entry(head.arrived).or_insert_with(|| state.loan_of(head));
-        time.is_some_and(|time| time <= loan.backfill_window)
-            || loan.binds_only_lower && order_key.priority_gap == head.order_key().priority_gap
-    }
-
-    /// Finds an earlier head that has reserved, on this worker, a kind of resource that the claim
-    /// needs. Refusals name this head, so one that keeps a GPU idle is preferred.
-    pub fn rival_on(
-        self,
-        worker: &WorkerName,
-        claim: &Claim,
-        budget: &mut Budget,
-    ) -> Option<&'a Arc<Request>> {
-        let on = self.state.worker(worker)?;
-        let rivals = self.ahead_on(worker, budget).into_iter().filter(|head| {
-            head.reserved_on(worker).any(|(other, _)| {
-                claim.gpus.is_some() && other.gpus.is_some()
-                    || !claim.ports.is_empty() && !other.ports.is_empty()
-                    || on.competes(claim, other)
-            })
-        });
-        let is_idle = |index| on.gpus.iter().any(|gpu| gpu.index == index && gpu.is_idle());
-        rivals.min_by_key(|head| {
-            !head.reserved_on(worker).any(|(_, at)| at.gpus.iter().any(|gpu| is_idle(gpu.index)))
-        })
-    }
-
-    /// The worker as this request sees it: the ports that are kept for it are free, and the
-    /// resources that are reserved for restarts or for earlier heads are marked as held. So are the
-    /// ports that other workers have at the same address.
-    pub fn view<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
-        self.view_until(worker, |_| false, budget)
-    }
-
-    /// Like [`QueueSearch::view`], but only to find out what fits now. If all claims need GPUs, it
-    /// skips the remaining reservations once no GPU has room. Hundreds of passed-over heads can
-    /// have reserved the same GPU, and each of them would otherwise examine all earlier ones.
-    fn view_to_fit<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
-        let may_skip = self.claims.iter().all(|claim| claim.gpus.is_some());
-        let is_full = |view: &Worker| !view.gpus.iter().any(|gpu| view.has_room_on(gpu));
-        self.view_until(worker, |view| may_skip && is_full(view), budget)
-    }
-
-    fn view_until<'w>(
-        self,
-        worker: &'w Worker,
-        is_enough: impl Fn(&Worker) -> bool,
-        budget: &mut Budget,
-    ) -> Cow<'w, Worker> {
-        // A preemptible request may use reserved ports. If it also had kept ones, it could starve
-        // every head.
-        let mut view = if self.order_key.preemptible {
-            Cow::Borrowed(worker)
-        } else {
-            worker.with_kept_ports(self.claims, self.owner)
-        };
-
-        let cpus = Counted::Cpus as usize;
-        let overcommitted = self.cpus_to_overcommit(worker, budget);
-        if overcommitted > 0 {
-            view.to_mut().held.with_gpus[cpus] -= overcommitted;
-        }
-
-        for number in self.state.ports_of_rivals(&worker.name) {
-            budget.add_overhead(PORT_STEPS);
-            view.to_mut().take_port(&InstanceName::lowest(), number);
-        }
-        for vacancy in self.vacancies_on(&worker.name) {
-            budget.add_overhead(holding_steps(&[], &vacancy.ended.gpus));
-            view.to_mut().set_aside(vacancy);
-        }
-        for head in self.earlier_on(&worker.name) {
-            if is_enough(&view) {
-                break;
-            }
-            if self.may_borrow_from(head, budget) {
-                continue;
-            }
-            for (claim, place) in head.reserved_on(&worker.name) {
-                budget.spend(COPY_STEPS + place.ports.len() as u64);
-                view.to_mut().withhold(claim, place);
-            }
-        }
-
-        // A head with GPUs never waits for the CPUs of claims without GPUs, so it keeps none from
-        // them.
-        if let Cow::Owned(view) = &mut view
-            && self.claims.iter().all(|claim| claim.gpus.is_none())
-        {
-            view.held.with_gpus[cpus] = worker.held.with_gpus[cpus] - overcommitted;
-        }
-        view
-    }
-
-    /// The waiting request of this search, if it has CPUs but no GPUs.
-    fn head_without_gpus(self) -> Option<&'a Request> {
-        if self.claims.iter().any(|claim| claim.gpus.is_some())
-            || self.claims.iter().all(|claim| claim.cpus == 0)
-        {
-            return None;
-        }
-        self.state.queue.requests.get(&self.order_key.arrived).map(|(head, _)| &**head)
-    }
-
-    /// The CPUs that holders on this worker [have taken](State::has_taken_cpus_from) from the
-    /// request's reservation.
-    fn cpus_to_overcommit(self, worker: &Worker, budget: &mut Budget) -> u64 {
-        let head = self.head_without_gpus();
-        let Some(head) = head.filter(|head| head.reserved_on(&worker.name).next().is_some()) else {
-            return 0;
-        };
-
-        let names: BTreeSet<_> = worker.gpus.iter().flat_map(|gpu| gpu.holders.keys()).collect();
-        budget.add_overhead(EXAMINE_HOLDER_STEPS * names.len() as u64);
-        let holders = names.into_iter().filter_map(|name| self.state.allocation(name));
-        let takers = holders.filter(|held| self.state.has_taken_cpus_from(head, held));
-        takers.map(|held| u64::from(held.claim.cpus)).sum()
-    }
-
     /// Whether the worker has a free and unreserved GPU that the claim accepts, or a port if the
     /// claim has no GPUs, or else some of each counted resource that it requests. The whole claim
     /// need not fit.
@@ -328,7 +91,7 @@ impl<'a> QueueSearch<'a> {
 
         let gpus = usable_gpus(&view, claim, budget);
         let gpus = gpus.into_iter().filter(|gpu| view.has_room_on(gpu)).collect_vec();
-        budget.add_overhead(gpus.iter().map(|gpu| gpu.holders.len() as u64).sum());
+        budget.add_overhead(gpus.iter().map(|gpu| gpu.holder_count()).sum());
         worker.phase == WorkerPhase::Ready && gpus.into_iter().any(is_at_stake)
     }
 
@@ -633,11 +396,6 @@ fn holders_of_named_ports<'w>(worker: &'w Worker, claims: &[&Claim]) -> Vec<&'w 
         }
     }
     holders
-}
-
-/// The overhead to take or to free these resources on a copy of a worker.
-fn holding_steps(ports: &[HeldPort], gpus: &[HeldGpu]) -> u64 {
-    HOLDER_STEPS * (1 + gpus.len() as u64) + PORT_STEPS * ports.len() as u64
 }
 
 /// A ready worker with the same spec, and without holders, quarantines and desktops. A GPU that

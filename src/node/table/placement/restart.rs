@@ -7,7 +7,7 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 
 use super::budget::{Budget, COPY_STEPS};
-use super::queue_search::QueueSearch;
+use super::claimant::{QueueSearch, Rank};
 use super::worker_search::fits;
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::HeldGpu;
@@ -66,12 +66,13 @@ impl QueueSearch<'_> {
         budget: &mut Budget,
     ) -> Option<Vec<Place>> {
         let (claim, worker) = (&self.claims[0], self.state.worker(&reserved.worker)?);
+        let Rank::Priority(priority) = self.rank else { return None };
         if worker.phase != WorkerPhase::Ready {
             return None;
         }
 
         let ports = reserved.ports.iter().map(|port| port.number).collect();
-        let mut view = self.view_as_first(worker, self.priority?, &ports, budget);
+        let mut view = self.view_as_first(worker, priority, &ports, budget);
         let confined = confine(claim, &reserved.gpus, worker)?;
         let fit = fits(&view, &confined, budget).ok()?.choose(self.state, budget);
         Some(vec![fit.take_from(&mut view, claim)])
@@ -93,7 +94,7 @@ impl QueueSearch<'_> {
         let ended = ended.filter(|ended| ended.worker == worker.name).collect_vec();
         let priority = ended.iter().map(|ended| ended.priority).min().unwrap_or_default();
         let ports = ended.iter().flat_map(|ended| &ended.ports).map(|port| port.number).collect();
-        self.ignoring_vacancies().view_as_first(worker, priority, &ports, budget)
+        QueueSearch { rank: Rank::AboveAll, ..self }.view_as_first(worker, priority, &ports, budget)
     }
 
     /// The worker on which only reservations of a higher priority withhold GPUs, CPUs and memory. A
@@ -109,7 +110,7 @@ impl QueueSearch<'_> {
         let first = QueueSearch { order_key: OrderKey::first_of(priority), time: None, ..self };
         let mut view = first.view(worker, budget).into_owned();
 
-        for number in self.state.reserved_ports(&worker.name) {
+        for number in self.state.ports_of_reservations(&worker.name) {
             budget.add_overhead(1);
             if !own_ports.contains(&number) {
                 view.take_port(&self.claims[0].name, number);

@@ -25,7 +25,7 @@ use super::change::Change;
 use super::confirm::check_handle;
 use crate::command::outcome::Outcome;
 use crate::command::refusal::Refusal;
-use crate::placement::decision::Grantee;
+use crate::placement::decision::{Entitlement, Grantee};
 use crate::placement::worker_search::place;
 use crate::state::port_pool::Source;
 use crate::state::worker::{Worker, WorkerPhase};
@@ -38,12 +38,12 @@ impl Change<'_> {
     /// Grants a claim that adopts an instance.
     pub(super) fn adopt(&mut self, claim: &Arc<Claim>, to: Grantee) -> Result<Outcome, Refusal> {
         let claims = std::slice::from_ref(claim);
-        let grant =
-            self.without_own_vacancies(&to, claims, |change, _| change.take_adopted(claim, &to))?;
+        let grant = self.as_seen_by(&to, claims, |change, _| change.take_adopted(claim, &to))?;
 
         // The instance already runs, so it displaces every reservation, even if it is preemptible.
         let order_key = OrderKey { preemptible: to.options.preemptible, ..OrderKey::default() };
-        let held = self.create_allocation(claim, grant, &Grantee { order_key, ..to });
+        let to = Grantee { order_key, ..to };
+        let held = self.create_allocation(claim, grant, &to, &Entitlement::Turn(Vec::new()));
         self.displace(&held, OrderKey::default());
         Ok(Outcome::Allocated { allocations: [held].into(), repeated: false })
     }

@@ -13,12 +13,11 @@ use portwarden_planted::{self as planted, Bug};
 
 use super::access::may_change;
 use super::change::{Change, PORTS_PER_UNIT};
-use super::restarts::continue_limit_of_gpus;
 use crate::command::outcome::{Event, Granted, Outcome};
 use crate::command::refusal::Refusal;
 use crate::limits::ALLOCATIONS_MAX;
 use crate::placement::budget::Budget;
-use crate::placement::decision::{Decision, Grantee, decide};
+use crate::placement::decision::{Decision, Entitlement, Grantee, Placed, decide};
 use crate::state::accounts::Cap;
 use crate::state::worker::WorkerPhase;
 use crate::values::allocation::{Allocation, Grant, Observations, PortConflicts};
@@ -27,7 +26,7 @@ use crate::values::difference::Difference;
 use crate::values::extensions::AllocationExtensions;
 use crate::values::holder::Holder;
 use crate::values::lifecycle::{Collection, Confirmation, Lifecycle};
-use crate::values::names::{LeaseId, Millis, Revision, Token};
+use crate::values::names::{Millis, Revision, Token};
 use crate::values::place::Place;
 use crate::values::request::{OrderKey, RequestOptions};
 
@@ -44,13 +43,11 @@ impl Change<'_> {
             return Ok(earlier);
         }
 
-        let mut to = self.grantee(claims, confirm_within, options);
+        let to = self.grantee(claims, confirm_within, options);
         if let Some(claim) = adoption(claims) {
             return self.adopt(claim, to);
         }
-        self.without_own_vacancies(&to, claims, |change, _| {
-            change.check_request(claims, known, &to)
-        })?;
+        self.as_seen_by(&to, claims, |change, _| change.check_request(claims, known, &to))?;
 
         let placed = self.place(claims, &to);
         if planted::is(Bug::GangInPart) && placed.is_err() && claims.len() > 1 {
@@ -58,10 +55,6 @@ impl Change<'_> {
         }
 
         let decision = match placed? {
-            Placed::InVacancies(places) => {
-                to.fills_vacancies = true;
-                Decision::from_places(places)
-            }
             Placed::Now(decision) => decision,
             Placed::Later(lease) => return self.enqueue(claims, options, lease, to),
         };
@@ -80,16 +73,7 @@ impl Change<'_> {
         let owner = self.state.owner_of(self.caller);
         let standing = self.state.standing_of_new(&owner, claims, options);
         let order_key = OrderKey::new(options, standing, self.revision);
-        Grantee {
-            owner,
-            by: self.by(),
-            order_key,
-            options,
-            confirm_within,
-            waited: Millis(0),
-            fills_vacancies: false,
-            open_vacancies: Vec::new(),
-        }
+        Grantee { owner, by: self.by(), order_key, options, confirm_within, waited: Millis(0) }
     }
 
     // Step 1: recognise a retry.
@@ -201,14 +185,12 @@ impl Change<'_> {
         }
     }
 
-    /// Checks the limits on allocations. Waiting claims and vacancies count too, so that their
+    /// Checks the limits on allocations. Those that the table has promised count too, so that their
     /// later grants cannot exceed them.
     pub(super) fn check_allocation_room(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
         self.check_caps(&[(Cap::Gang, claims.len())])?;
         self.check_caps(&Cap::of_claims(claims))?;
-        let have = self.state.allocation_count()
-            + self.state.queue.claim_count()
-            + self.state.vacancies.len();
+        let have = self.state.committed_allocation_count();
         self.check_shared_room("allocations", have, claims.len(), ALLOCATIONS_MAX)
     }
 
@@ -218,18 +200,7 @@ impl Change<'_> {
         if let Some(lease) = to.options.wait.filter(|_| to.options.is_placeholder()) {
             return Ok(Placed::Later(lease));
         }
-        if let Some(places) = self.find_restart(claims, to) {
-            self.check_lease(to.options.wait, 0)?;
-            self.check_leases(claims)?;
-            return Ok(Placed::InVacancies(places));
-        }
-
-        // A claim that has outgrown its vacancy may still use it. A gang may do so only from the
-        // queue, where a claim that gets the place of another slot also continues its time limit.
-        if claims.len() > 1 {
-            return self.place_as_new(claims, to);
-        }
-        self.without_own_vacancies(to, claims, |change, _| change.place_as_new(claims, to))
+        self.restart_or_else(claims, to, |change| change.place_as_new(claims, to))
     }
 
     fn place_as_new(&mut self, claims: &[Arc<Claim>], to: &Grantee) -> Result<Placed, Refusal> {
@@ -261,7 +232,7 @@ impl Change<'_> {
         }
     }
 
-    fn check_leases(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
+    pub(super) fn check_leases(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
         for (i, claim) in claims.iter().enumerate() {
             if claim.lease.is_some() {
                 let planned = claims[..i].iter().filter(|other| other.lease == claim.lease).count();
@@ -280,8 +251,13 @@ impl Change<'_> {
         claims: &[Arc<Claim>],
         to: &Grantee,
     ) -> Granted {
+        let entitlement = decision.entitlement.clone();
         let places = decision.take(self.state, claims).into_iter();
-        places.map(|(i, place)| self.create_allocation(&claims[i], place, to)).collect()
+        let granted = places
+            .map(|(i, place)| self.create_allocation(&claims[i], place, to, &entitlement))
+            .collect();
+        self.end_used_places(&entitlement);
+        granted
     }
 
     pub(super) fn create_allocation(
@@ -289,6 +265,7 @@ impl Change<'_> {
         claim: &Arc<Claim>,
         place: Place,
         to: &Grantee,
+        entitlement: &Entitlement,
     ) -> Arc<Allocation> {
         let Place { worker, ports, gpus } = place;
 
@@ -340,35 +317,21 @@ impl Change<'_> {
             overdue: false,
             extensions: AllocationExtensions::default(),
         };
-        allocation.grant.backfilled = to.options.time.is_some()
-            && !to.fills_vacancies
-            && !to.order_key.preemptible
-            && self
-                .state
-                .heads_waiting_for(&allocation)
-                .any(|head| head.order_key() < to.order_key);
-        self.inherit(&mut allocation);
-        continue_limit_of_gpus(&mut allocation, &to.open_vacancies);
+        let has_competed = matches!(entitlement, Entitlement::Turn(_));
+        allocation.grant.backfilled = has_competed
+            && to.options.time.is_some()
+            && self.state.passes_head(&allocation, to.order_key);
+        self.continue_slot(&mut allocation, to, entitlement);
 
-        self.exempt_replaced(claim, to);
         let allocation = self.state.put_allocation(allocation);
         self.state.remove_tombstone(&claim.name);
         self.events.push(Event::Allocated(allocation.clone()));
         self.stop_replaced(&allocation);
-        if !to.fills_vacancies {
+        if has_competed {
             self.displace(&allocation, to.order_key);
         }
         allocation
     }
-}
-
-#[allow(clippy::large_enum_variant)] // one exists at a time
-enum Placed {
-    /// Each claim gets the vacancy of its slot.
-    InVacancies(Vec<Place>),
-    Now(Decision),
-    /// The request must wait in the queue, on this lease.
-    Later(LeaseId),
 }
 
 /// The claim of a request that adopts a running instance. Such a request has no other claim.

@@ -77,7 +77,7 @@ impl Change<'_> {
         let listed: BTreeSet<u16> = also_in_use.iter().map(|port| port.get()).collect();
         // A replacement must not be a port that a waiting request has reserved, or that another
         // worker has at the same address. So these count as held during the search.
-        let mut withheld = self.state.reserved_ports(&held.worker);
+        let mut withheld = self.state.ports_of_reservations(&held.worker);
         withheld.extend(self.state.ports_of_rivals(&held.worker));
         withheld.retain(|&reserved| worker.take_port(name, reserved));
         // The search takes and frees each listed, withheld or held port at most once.

@@ -39,9 +39,10 @@ use itertools::Itertools as _;
 
 use super::change::Change;
 use crate::command::outcome::Event;
+use crate::command::refusal::Refusal;
 use crate::levels::SERVICES_LEVEL;
 use crate::limits::{EXPIRIES_PER_TICK_MAX, VACANCY_TTL_MS};
-use crate::placement::decision::Grantee;
+use crate::placement::decision::{Decision, Entitlement, Grantee, Placed};
 use crate::state::State;
 use crate::values::allocation::{Allocation, HeldGpu, ReleaseReason};
 use crate::values::claim::Claim;
@@ -102,7 +103,7 @@ impl Change<'_> {
     /// Runs `step` on the table without the vacancies that these claims would fill, so that a
     /// restart competes with its own vacancy neither for resources nor for the quota. A new arrival
     /// gets a new time limit, so it may use the vacancy of its slot only if no request waits.
-    pub(super) fn without_own_vacancies<T>(
+    pub(super) fn as_seen_by<T>(
         &mut self,
         to: &Grantee,
         claims: &[Arc<Claim>],
@@ -126,13 +127,35 @@ impl Change<'_> {
         result
     }
 
+    /// Places new claims in the vacancies of their slots. If they do not fit there, they compete
+    /// like any others, with `place_as_new`.
+    pub(super) fn restart_or_else(
+        &mut self,
+        claims: &[Arc<Claim>],
+        to: &Grantee,
+        place_as_new: impl FnOnce(&mut Self) -> Result<Placed, Refusal>,
+    ) -> Result<Placed, Refusal> {
+        if let Some(places) = self.find_restart(claims, to) {
+            self.check_lease(to.options.wait, 0)?;
+            self.check_leases(claims)?;
+            return Ok(Placed::Now(Decision::from_places(places, Entitlement::Kept)));
+        }
+
+        // A claim that has outgrown its vacancy may still use it. A gang may do so only from the
+        // queue, where a claim that gets the place of another slot also continues its time limit.
+        if claims.len() > 1 {
+            return place_as_new(self);
+        }
+        self.as_seen_by(to, claims, |change, _| place_as_new(change))
+    }
+
     /// Finds a place for each claim within the vacancy of its slot.
     pub(super) fn find_restart(
         &mut self,
         claims: &[Arc<Claim>],
         to: &Grantee,
     ) -> Option<Vec<Place>> {
-        self.without_own_vacancies(to, claims, |change, own| {
+        self.as_seen_by(to, claims, |change, own| {
             let is_restart = own.len() == claims.len()
                 && own.iter().all(|own| to.can_continue(change.state, claims, &own.ended));
             if !is_restart || to.options.preemptible {
@@ -143,9 +166,23 @@ impl Change<'_> {
         })
     }
 
+    /// Applies the rules of slots to a new allocation, before it is stored.
+    pub(super) fn continue_slot(
+        &mut self,
+        new: &mut Allocation,
+        to: &Grantee,
+        entitlement: &Entitlement,
+    ) {
+        self.inherit(new);
+        if let Entitlement::Turn(open) = entitlement {
+            continue_limit_of_gpus(new, open);
+        }
+        self.exempt_replaced(&new.claim, to);
+    }
+
     /// Lets a new allocation continue the previous one of its slot, which has left a vacancy or is
     /// about to end.
-    pub(super) fn inherit(&mut self, new: &mut Allocation) {
+    fn inherit(&mut self, new: &mut Allocation) {
         let Some(slot) = new.owned_slot() else { return };
         let now = self.state.clock.now;
         let vacancy = self.end_vacancy(&slot);
@@ -216,9 +253,10 @@ impl Change<'_> {
         }
     }
 
-    /// Ends those of the `open` vacancies that a restart has just taken. A share of a GPU could
-    /// otherwise displace another vacancy on it, which did not have to yield.
-    pub(super) fn end_yielded_vacancies(&mut self, open: &[Arc<Vacancy>]) {
+    /// Ends the vacancies that were open to a request, and that its grant has taken. A share of a
+    /// GPU could otherwise displace another vacancy on it, which did not have to yield.
+    pub(super) fn end_used_places(&mut self, entitlement: &Entitlement) {
+        let Entitlement::Turn(open) = entitlement else { return };
         let slots: BTreeSet<_> = open.iter().map(|vacancy| vacancy.key()).collect();
         let workers: BTreeSet<_> = open.iter().map(|vacancy| &vacancy.ended.worker).collect();
 
@@ -307,7 +345,7 @@ impl State {
 
 /// Shortens the limit of an allocation that gets a GPU from one of its owner's `open` vacancies.
 /// Otherwise an owner could evade its `max_time` by passing the GPU from slot to slot.
-pub(super) fn continue_limit_of_gpus(new: &mut Allocation, open: &[Arc<Vacancy>]) {
+fn continue_limit_of_gpus(new: &mut Allocation, open: &[Arc<Vacancy>]) {
     for old in open.iter().map(|vacancy| &vacancy.ended) {
         let was_held = |gpu: &HeldGpu| old.gpus.iter().any(|held| held.index == gpu.index);
         let is_taken = old.worker == new.worker && new.gpus.iter().any(was_held);

@@ -5,7 +5,6 @@ use super::worker::Worker;
 use crate::values::allocation::{Allocation, HeldGpu, HeldPort};
 use crate::values::claim::Claim;
 use crate::values::names::{InstanceName, Revision};
-use crate::values::place::Place;
 use crate::values::worker_spec::GpuShare;
 
 impl Worker {
@@ -98,13 +97,34 @@ impl Worker {
         }
     }
 
-    /// Marks the free part of a reserved place as held, so that a placement cannot use it. Call
-    /// this only on a copy.
-    pub(crate) fn withhold(&mut self, claim: &Claim, place: &Place) {
-        for port in &place.ports {
+    /// Marks these GPUs and the counted resources of the claim as held. Returns false, and changes
+    /// nothing, if any of them is taken. Call this only on a copy.
+    pub(super) fn withhold_all(&mut self, claim: &Claim, gpus: &[HeldGpu]) -> bool {
+        let mut amounts = self.held;
+        amounts.add(claim);
+        let is_free = |held: &HeldGpu| {
+            self.gpus.iter().any(|gpu| gpu.index == held.index && gpu.can_keep(held.share()))
+        };
+        if !gpus.iter().all(is_free) || amounts.describe_excess(&self.spec).is_some() {
+            return false;
+        }
+
+        self.held = amounts;
+        for gpu in &mut self.gpus {
+            if let Some(held) = gpus.iter().find(|held| held.index == gpu.index) {
+                gpu.held_bytes += gpu.taken_bytes(held.share());
+                gpu.has_vacancy = true;
+            }
+        }
+        true
+    }
+
+    /// Marks as much of these resources as held as is free. Call this only on a copy.
+    pub(super) fn withhold_free(&mut self, claim: &Claim, ports: &[HeldPort], gpus: &[HeldGpu]) {
+        for port in ports {
             self.take_port(&claim.name, port.number);
         }
-        for HeldGpu { index, memory_bytes, exclusive, .. } in &place.gpus {
+        for HeldGpu { index, memory_bytes, exclusive, .. } in gpus {
             let Some(gpu) = self.gpus.iter_mut().find(|gpu| gpu.index == *index) else { continue };
             let share = if !exclusive {
                 GpuShare::MemoryBytes(gpu.free_bytes().min(*memory_bytes))

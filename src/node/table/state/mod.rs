@@ -20,6 +20,7 @@ pub(crate) mod free_capacity;
 pub(crate) mod free_index;
 mod held_resources;
 pub(crate) mod indexes;
+pub(crate) mod kept_places;
 mod kept_ports;
 mod label_index;
 pub(crate) mod port_pool;
@@ -621,13 +622,6 @@ impl State {
     pub fn awaited_worker(&self, lease: LeaseId) -> Option<&Arc<Worker>> {
         self.lease(lease).filter(|lease| lease.allocations.is_empty())?;
         self.worker(self.queue.on_lease(lease).next()?.claims[0].placement.worker()?)
-    }
-
-    /// The reserved ports of a worker. A port can appear several times.
-    pub(crate) fn reserved_ports(&self, worker: &WorkerName) -> Vec<u16> {
-        let heads = self.queue.reserved_on.values(worker.clone());
-        let places = heads.flat_map(|head| self.queue.get(head.arrived).reserved_on(worker));
-        places.flat_map(|(_, place)| place.ports.iter().map(|port| port.number)).collect()
     }
 
     pub fn queue_len(&self) -> usize {

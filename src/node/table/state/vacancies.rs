@@ -1,7 +1,4 @@
 //! Stores the vacancies, and decides which allocations leave one (see `rules/restarts.rs`).
-//!
-//! A worker does not list its vacancies as holders, because no program uses them. Searches mark
-//! them as held on a copy of the worker, like the reservations of the queue.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -73,6 +70,11 @@ impl State {
     ) -> impl Iterator<Item = &'a Arc<Vacancy>> + use<'a> {
         let slots = self.indexes.vacancies_named.get(name.as_str()).into_iter().flatten();
         slots.map(|slot| &self.vacancies[slot])
+    }
+
+    /// The allocations, and the waiting claims and vacancies that can become ones.
+    pub(crate) fn committed_allocation_count(&self) -> usize {
+        self.allocation_count() + self.queue.claim_count() + self.vacancies.len()
     }
 
     /// Adds a vacancy for a slot that has none.
@@ -227,7 +229,8 @@ impl State {
         self.vacancies_on(&worker.name)
             .sorted_by_cached_key(|vacancy| (goes_first(vacancy), Reverse(vacancy.ended.priority)))
             .filter(|vacancy| {
-                !(worker.has_in_service(&vacancy.ended.gpus) && rest.set_aside(vacancy))
+                let Allocation { claim, gpus, .. } = &*vacancy.ended;
+                !(worker.has_in_service(gpus) && rest.withhold_all(claim, gpus))
             })
             .cloned()
             .collect()
@@ -242,29 +245,5 @@ impl Worker {
                 && self.gpu_quarantine(held.index).is_none()
         };
         self.phase == WorkerPhase::Ready && gpus.iter().all(is_in_service)
-    }
-
-    /// Marks the resources of a vacancy as held. Returns false, and changes nothing, if any of them
-    /// is taken. Call this only on a copy.
-    pub(crate) fn set_aside(&mut self, vacancy: &Vacancy) -> bool {
-        let Allocation { claim, gpus, .. } = &*vacancy.ended;
-        let mut amounts = self.held;
-        amounts.add(claim);
-        let is_free = |held: &HeldGpu| {
-            self.gpus.iter().any(|gpu| gpu.index == held.index && gpu.can_keep(held.share()))
-        };
-        if !gpus.iter().all(is_free) || amounts.describe_excess(&self.spec).is_some() {
-            return false;
-        }
-
-        self.held = amounts;
-        for gpu in &mut self.gpus {
-            if let Some(held) = gpus.iter().find(|held| held.index == gpu.index) {
-                // The holder has no name, because another claim may have the old one by now.
-                gpu.held_bytes += gpu.taken_bytes(held.share());
-                gpu.holders.insert(InstanceName::lowest(), held.share());
-            }
-        }
-        true
     }
 }

@@ -73,6 +73,8 @@ pub struct Gpu {
     /// exceed the capacity.
     pub resident_bytes: u64,
     pub(crate) holders: OrdMap<InstanceName, GpuShare>,
+    /// On a copy of the worker: `held_bytes` includes vacancies, which have no holder.
+    pub(super) has_vacancy: bool,
 }
 
 impl Gpu {
@@ -84,6 +86,7 @@ impl Gpu {
             capacity_bytes: worker.capacity_bytes(gpu),
             resident_bytes: gpu.resident_bytes,
             holders: OrdMap::new(),
+            has_vacancy: false,
         }
     }
 
@@ -106,7 +109,12 @@ impl Gpu {
     }
 
     pub fn is_idle(&self) -> bool {
-        self.holders.is_empty()
+        self.holders.is_empty() && !self.has_vacancy
+    }
+
+    /// All vacancies together count as one holder.
+    pub(crate) fn holder_count(&self) -> u64 {
+        self.holders.len() as u64 + u64::from(self.has_vacancy)
     }
 
     pub fn holders(&self) -> impl Iterator<Item = (&InstanceName, GpuShare)> {

@@ -174,7 +174,7 @@ fn all_reservations_of_an_owner_stay_within_its_quota() {
         t.ok(submit(&[blocked.gpus(gpu(i.into(), GpuShare::Exclusive))], waiting(lease)));
         settle(&mut t.state, &ORIGIN);
     }
-    assert_eq!(t.state.reserved_gpus(&worker("w")).count(), 2);
+    assert_eq!(t.state.kept_gpus(&worker("w")).count(), 2);
 }
 
 #[test]
@@ -423,7 +423,7 @@ fn holders_of_others_do_not_keep_a_head_from_reserving() {
         .outcome
         .unwrap();
     apply_entry(&mut state, &[("fleet", force_now("small", ""))]);
-    assert!(!state.needs_dispatch() && state.reserved_gpus(&worker("w")).count() == 1);
+    assert!(!state.needs_dispatch() && state.kept_gpus(&worker("w")).count() == 1);
 }
 
 #[test]

@@ -38,12 +38,6 @@ impl RequestOptions {
         self.extensions.is_placeholder == Some(true)
     }
 
-    /// A preemptible request outranks no vacancy, because the restart would have to wait for its
-    /// end.
-    pub(crate) fn priority_over_vacancies(&self) -> Option<i32> {
-        (!self.preemptible).then_some(self.priority)
-    }
-
     /// The lowest feature level at which all nodes accept a request for these claims.
     pub(crate) fn feature_level_with(&self, claims: &[Arc<Claim>]) -> u32 {
         let levels = claims.iter().map(|claim| claim.extensions.feature_level());

@@ -57,7 +57,7 @@ pub(super) fn of_worker(
     lost_after: Duration,
 ) -> v1::WorkerUsage {
     let mut usage = v1::WorkerUsage { worker: worker.name.to_string(), ..Default::default() };
-    for (index, name) in state.reserved_gpus(&worker.name) {
+    for (index, name) in state.kept_gpus(&worker.name) {
         usage.reserved_for.entry(index).or_insert_with(|| name.to_string());
     }
     let quarantines = worker.gpu_quarantines();

@@ -9,8 +9,8 @@ use portwarden_planted::{self as planted, Bug};
 use crate::command::outcome::{Event, Outcome};
 use crate::limits::ACCOUNT_BACKTRACKING_STEPS_MAX;
 use crate::placement::budget::Budget;
-use crate::placement::decision::{Decision, Grantee};
-use crate::placement::queue_search::QueueSearch;
+use crate::placement::claimant::QueueSearch;
+use crate::placement::decision::{Decision, Entitlement, Grantee};
 use crate::rules::change::Change;
 use crate::state::State;
 use crate::state::queue::scans::Scan;
@@ -184,20 +184,29 @@ impl Change<'_> {
         Request { turn: self.revision, turn_clock: self.state.clock.now, ..request }
     }
 
+    /// Grants a request in its turn.
     pub(super) fn grant(&mut self, head: &Arc<Request>, places: Vec<Place>) {
-        let to = Grantee {
-            order_key: self.state.queue.restart_order(head),
-            open_vacancies: self.state.open_vacancies(head, &places),
-            ..self.grantee_of(head)
-        };
-        self.grant_to(&to, head, places);
-        self.end_yielded_vacancies(&to.open_vacancies);
+        let to =
+            Grantee { order_key: self.state.queue.restart_order(head), ..self.grantee_of(head) };
+        let entitlement = Entitlement::Turn(self.state.open_vacancies(head, &places));
+        self.grant_to(&to, head, places, entitlement);
     }
 
-    pub(super) fn grant_to(&mut self, to: &Grantee, request: &Arc<Request>, places: Vec<Place>) {
+    /// Grants a request the places that were kept for it.
+    pub(super) fn grant_kept(&mut self, request: &Arc<Request>, places: Vec<Place>) {
+        self.grant_to(&self.grantee_of(request), request, places, Entitlement::Kept);
+    }
+
+    fn grant_to(
+        &mut self,
+        to: &Grantee,
+        request: &Arc<Request>,
+        places: Vec<Place>,
+        entitlement: Entitlement,
+    ) {
         self.dequeue(request, Departure::Granted);
         self.use_up_turns(request, &places);
-        self.commit(Decision::from_places(places), &request.claims, to);
+        self.commit(Decision::from_places(places, entitlement), &request.claims, to);
     }
 
     pub(super) fn grantee_of(&self, request: &Request) -> Grantee {
@@ -208,8 +217,6 @@ impl Change<'_> {
             options: request.options(),
             confirm_within: request.confirm_within,
             waited: Millis(self.at.0.saturating_sub(request.requested_at.0)),
-            fills_vacancies: false,
-            open_vacancies: Vec::new(),
         }
     }
 

@@ -63,8 +63,9 @@
 //! | `successors` | the guaranteed place of a server that replaces a running one |
 //! | `wait_reason` | the order and the reasons that users see |
 //!
-//! `state/queue` stores the lines and the pending scans. `placement/queue_search.rs` finds a place
-//! among reservations and holders.
+//! `state/queue` stores the lines and the pending scans. Reservations and vacancies are *kept
+//! places*. `placement/claimant.rs` decides who may use one, and `placement/queue_search.rs` finds
+//! a place among them and the holders.
 
 mod admission;
 mod dispatch;

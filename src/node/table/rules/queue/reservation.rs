@@ -24,7 +24,8 @@ use crate::limits::{
 };
 use crate::placement::budget::{Budget, LOOKUP_STEPS};
 use crate::placement::candidates::Order;
-use crate::placement::queue_search::{QueueSearch, could_serve};
+use crate::placement::claimant::QueueSearch;
+use crate::placement::queue_search::could_serve;
 use crate::placement::worker_copies::{candidates_for, usable_gpus};
 use crate::rules::change::Change;
 use crate::state::State;
@@ -33,9 +34,8 @@ use crate::state::queue::{NamedWorker, ResourceKind, named_workers};
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::Allocation;
 use crate::values::claim::{Claim, Ports};
-use crate::values::names::{InstanceName, WorkerName};
+use crate::values::names::WorkerName;
 use crate::values::place::Place;
-use crate::values::quota::Usage;
 use crate::values::request::{OrderKey, Request, Reservation, Standing, Status};
 
 impl Worker {
@@ -157,42 +157,6 @@ impl State {
     pub(super) fn has_room_for_reservation(&self, places: &[Place]) -> bool {
         let count = |place: &Place| self.queue.reserved_workers.get(&place.worker).copied();
         places.iter().all(|place| count(place).unwrap_or(0) < RESERVATIONS_MAX)
-    }
-
-    /// The indexes of the reserved GPUs of a worker, each with the slot of its vacancy, and then
-    /// with its claims in the order of the queue. A GPU can appear several times.
-    pub fn reserved_gpus<'a>(
-        &'a self,
-        worker: &'a WorkerName,
-    ) -> impl Iterator<Item = (u32, &'a InstanceName)> {
-        let heads = self.queue.reserved_on.values(worker.clone());
-        let places = heads.flat_map(|head| self.queue.get(head.arrived).reserved_on(worker));
-        let for_heads = places.map(|(claim, place)| (&claim.name, &place.gpus[..]));
-        let vacancies = self.vacancies_on(worker);
-        let for_restarts = vacancies.map(|vacancy| (vacancy.slot(), &vacancy.ended.gpus[..]));
-        for_restarts
-            .chain(for_heads)
-            .flat_map(|(name, gpus)| gpus.iter().map(move |gpu| (gpu.index, name)))
-    }
-
-    /// The resources that are free, but reserved. A GPU counts if it is idle. Takes
-    /// O(reservations).
-    pub fn idle_reserved(&self) -> Usage {
-        let mut idle = Usage::default();
-        for worker in self.queue.reserved_workers.keys().filter_map(|name| self.worker(name)) {
-            let mut rest = Worker::clone(worker);
-            for head in self.queue.reserved_on.values(worker.name.clone()) {
-                let places = self.queue.get(head.arrived).reserved_on(&worker.name);
-                for (claim, place) in places {
-                    rest.withhold(claim, place);
-                }
-            }
-            let free_bytes = |w: &Worker| w.gpus.iter().map(|gpu| gpu.free_bytes()).sum::<u64>();
-            idle.gpus += worker.idle_gpus() - rest.idle_gpus();
-            idle.gpu_memory_bytes += free_bytes(worker) - free_bytes(&rest);
-            idle.ports += worker.free_ports() - rest.free_ports();
-        }
-        idle
     }
 }
 

@@ -41,8 +41,8 @@ use crate::command::arguments::Succession;
 use crate::command::outcome::Outcome;
 use crate::command::refusal::Refusal;
 use crate::placement::budget::Budget;
+use crate::placement::claimant::QueueSearch;
 use crate::placement::decision::Grantee;
-use crate::placement::queue_search::QueueSearch;
 use crate::rules::change::Change;
 use crate::state::State;
 use crate::values::allocation::Allocation;
@@ -161,8 +161,7 @@ impl Change<'_> {
         if predecessor.is_none()
             && let Some(places) = self.with_budget(fit)
         {
-            let to = Grantee { fills_vacancies: true, ..self.grantee_of(head) };
-            return self.grant_to(&to, head, places);
+            return self.grant_kept(head, places);
         }
 
         let will_fit = |state: &State, budget: &mut _| {

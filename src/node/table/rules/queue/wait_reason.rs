@@ -10,10 +10,12 @@ use crate::command::shortage::{HOLDERS_SHOWN, UNSHAREABLE_ADVICE};
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::placement::budget::Budget;
 use crate::placement::candidates::Order;
-use crate::placement::queue_search::{QueueSearch, could_serve};
+use crate::placement::claimant::{QueueSearch, Rank};
+use crate::placement::queue_search::could_serve;
 use crate::placement::worker_copies::{candidates_for, usable_gpus};
 use crate::state::State;
 use crate::state::addresses::Site;
+use crate::state::kept_places::KeptPlace;
 use crate::state::worker::{Gpu, Worker, WorkerPhase};
 use crate::values::allocation::{Allocation, HeldGpu};
 use crate::values::claim::{Claim, GpuChoice};
@@ -150,7 +152,7 @@ impl State {
         }
 
         // Any other obstacle lasts longer than a vacancy.
-        let search = search.ignoring_vacancies();
+        let search = QueueSearch { rank: Rank::AboveAll, ..search };
         let unhindered = QueueSearch { order_key: OrderKey::default(), ..search };
         let (places, is_own) = match own.or_else(|| possible_places(search)) {
             Some(places) => (places, true),
@@ -167,7 +169,8 @@ impl State {
             .zip(&places)
             .filter_map(|(claim, at)| self.busy(search, claim, at, budget));
         let busy = busy.collect_vec();
-        match places.iter().flat_map(|place| search.ahead_on(&place.worker, budget)).next() {
+        let mut denied = places.iter().flat_map(|place| search.denied_on(&place.worker, budget));
+        match denied.find_map(KeptPlace::head) {
             Some(ahead) if busy.is_empty() || !is_own => {
                 WaitReason::Reserved { head: ahead.clone(), backfill: None, is_lent: false }
             }
@@ -268,11 +271,11 @@ impl State {
         let worker = self.worker(&place.worker)?;
         let lacks = |gpu: &Gpu, wanted: &HeldGpu| !gpu.fits(wanted.share());
         let usable = usable_gpus(worker, claim, &mut Budget::default());
-        let ahead = search.ahead_on(&worker.name, budget);
+        let denied = search.denied_on(&worker.name, budget);
         let is_open = |gpu: &Gpu| {
-            let mut places = ahead.iter().flat_map(|head| head.reserved_on(&worker.name));
+            let parts = denied.iter().flat_map(|kept| kept.parts_on(&worker.name));
             worker.is_schedulable(gpu)
-                && !places.any(|(_, other)| other.gpus.iter().any(|held| held.index == gpu.index))
+                && !parts.flat_map(|part| part.gpus).any(|kept| kept.index == gpu.index)
         };
 
         // A claim that lacks only CPUs or memory may have reserved the GPU of their holder.
@@ -339,9 +342,18 @@ fn vacancy_in_the_way(search: QueueSearch<'_>) -> Option<&Arc<Vacancy>> {
     if search.state.vacancies.is_empty() || search.fit(None, &mut Budget::default()).is_some() {
         return None;
     }
-    let places = search.ignoring_vacancies().fit(None, &mut Budget::default())?;
-    let mut claims = search.claims.iter().zip(&places);
-    claims.find_map(|(claim, place)| search.rival_vacancy_on(&place.worker, claim))
+    let places =
+        QueueSearch { rank: Rank::AboveAll, ..search }.fit(None, &mut Budget::default())?;
+    obstacles_at(search, &places).find_map(KeptPlace::vacancy)
+}
+
+fn obstacles_at<'a>(
+    search: QueueSearch<'a>,
+    places: &[Place],
+) -> impl Iterator<Item = KeptPlace<'a>> {
+    let claims = search.claims.iter().zip(places);
+    claims
+        .flat_map(move |(claim, at)| search.obstacles_on(&at.worker, claim, &mut Budget::default()))
 }
 
 /// Explains the wait of a request that would fit now without the reservations of others. `None` for
@@ -353,15 +365,14 @@ fn reserved_now(search: QueueSearch<'_>) -> Option<WaitReason> {
         return None;
     }
 
-    let mut claims = search.claims.iter().zip(&places);
-    let budget = &mut Budget::default();
-    let head = claims.find_map(|(claim, at)| search.rival_on(&at.worker, claim, budget))?.clone();
+    let head = obstacles_at(search, &places).find_map(KeptPlace::head)?.clone();
     let window = search.state.backfill_window(&head).0;
     // The window shrinks while the user types, so it is rounded down to minutes.
     let time = Some(Millis(window - window % 60_000)).filter(|time| time.0 > 0);
     let backfill = time.filter(|time| fit(QueueSearch { time: Some(*time), ..search }).is_some());
     let preemptible = OrderKey { preemptible: true, ..search.order_key };
-    let is_lent = fit(QueueSearch { order_key: preemptible, priority: None, ..search }).is_some();
+    let is_lent =
+        fit(QueueSearch { order_key: preemptible, rank: Rank::Preemptible, ..search }).is_some();
     Some(WaitReason::Reserved { head, backfill, is_lent })
 }
 

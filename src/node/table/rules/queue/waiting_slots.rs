@@ -33,10 +33,11 @@ use std::sync::Arc;
 
 use crate::command::outcome::Event;
 use crate::command::refusal::Refusal;
-use crate::placement::decision::Grantee;
-use crate::placement::queue_search::{OpenVacancies, QueueSearch};
+use crate::placement::budget::Budget;
+use crate::placement::claimant::{Access, Claimant, QueueSearch};
 use crate::rules::change::Change;
 use crate::state::State;
+use crate::state::kept_places::KeptPlace;
 use crate::state::queue::scans::Scan;
 use crate::values::allocation::Allocation;
 use crate::values::claim::Claim;
@@ -73,8 +74,13 @@ impl State {
 
         let workers: BTreeSet<_> = places.iter().map(|place| &place.worker).collect();
         let all = workers.into_iter().flat_map(|worker| self.vacancies_on(worker));
-        let open = OpenVacancies::OwnAndLater(request);
-        all.filter(|vacancy| open.includes(self, vacancy)).cloned().collect()
+        let claimant = Claimant::BlockedRestart(request);
+        let search = QueueSearch { claimant, ..QueueSearch::of(self, request) };
+        let is_open = |vacancy: &&Arc<Vacancy>| {
+            let access = search.access_to(KeptPlace::Vacancy(vacancy), &mut Budget::default());
+            matches!(access, Access::Own | Access::Yielded)
+        };
+        all.filter(is_open).cloned().collect()
     }
 }
 
@@ -128,9 +134,8 @@ impl Change<'_> {
             return self.state.queue.scans.schedule_head(request.order_key());
         }
 
-        let to = Grantee { fills_vacancies: true, ..self.grantee_of(&request) };
-        if let Some(places) = self.find_restart(&request.claims, &to) {
-            self.grant_to(&to, &request, places);
+        if let Some(places) = self.find_restart(&request.claims, &self.grantee_of(&request)) {
+            self.grant_kept(&request, places);
         } else if self.state.queue.is_head(&request) {
             self.state.queue.scans.schedule_head(request.order_key());
         } else if self.state.vacancies_for(&request).next().is_some() {
@@ -161,20 +166,20 @@ impl Change<'_> {
         }
 
         self.state.refresh_free_index();
-        let mut fit = |open| {
+        let mut fit = |claimant| {
             self.with_budget(|state, budget| {
                 let order_key = state.queue.restart_order(request);
-                let search = QueueSearch { order_key, open, ..QueueSearch::of(state, request) };
+                let search = QueueSearch { order_key, claimant, ..QueueSearch::of(state, request) };
                 let on_own_worker = search.fit_on(&own_worker, budget);
                 on_own_worker.or_else(|| search.fit(Some(&own_worker), budget))
             })
         };
-        if let Some(places) = fit(OpenVacancies::Own(request)) {
+        if let Some(places) = fit(Claimant::Waiting(request)) {
             return Some(places);
         }
 
         // A gang that still gets the place of a draining member needs none of another slot.
-        let places = fit(OpenVacancies::OwnAndLater(request))?;
+        let places = fit(Claimant::BlockedRestart(request))?;
         self.state.predecessor_of(request).is_none().then_some(places)
     }
 }

@@ -1,0 +1,142 @@
+//! Kept places: resources of a worker that the table keeps for somebody who does not hold them.
+//!
+//! | kind | kept for | until | rules |
+//! |---|---|---|---|
+//! | vacancy | the next server of a slot | its restart, or 30 s | `rules/restarts.rs` |
+//! | soft reservation | a head of the queue | its grant | `rules/queue/reservation.rs` |
+//! | hard reservation | a head that has preempted, a placeholder, or a successor | its grant | `rules/queue/preemption.rs`, `rules/queue/successors.rs` |
+//!
+//! A reservation has a place for each claim of its request, so it can span several workers.
+//!
+//! A worker does not list kept places among its holders, because no program uses them.
+//! `placement/claimant.rs` decides who may use one, and marks the others as held on a copy of the
+//! worker.
+
+use std::sync::Arc;
+
+use itertools::Either;
+
+use super::State;
+use super::worker::Worker;
+use crate::values::allocation::{HeldGpu, HeldPort};
+use crate::values::claim::Claim;
+use crate::values::names::{InstanceName, WorkerName};
+use crate::values::quota::Usage;
+use crate::values::request::{OrderKey, Request};
+use crate::values::vacancy::Vacancy;
+
+/// A reference to the record that keeps a place.
+#[derive(Clone, Copy)]
+pub(crate) enum KeptPlace<'a> {
+    Vacancy(&'a Arc<Vacancy>),
+    /// The [`Reservation`](crate::Reservation) of this head.
+    Reservation(&'a Arc<Request>),
+}
+
+/// The resources that are kept for one claim. The claim has the counted ones.
+pub(crate) struct Part<'a> {
+    /// The slot or the waiting claim for which the resources are kept.
+    pub name: &'a InstanceName,
+    pub claim: &'a Claim,
+    pub ports: &'a [HeldPort],
+    pub gpus: &'a [HeldGpu],
+}
+
+impl<'a> KeptPlace<'a> {
+    pub fn vacancy(self) -> Option<&'a Arc<Vacancy>> {
+        if let KeptPlace::Vacancy(vacancy) = self { Some(vacancy) } else { None }
+    }
+
+    pub fn head(self) -> Option<&'a Arc<Request>> {
+        if let KeptPlace::Reservation(head) = self { Some(head) } else { None }
+    }
+
+    /// The parts on one of the place's workers.
+    pub fn parts_on(self, worker: &'a WorkerName) -> impl Iterator<Item = Part<'a>> {
+        match self {
+            KeptPlace::Vacancy(vacancy) => {
+                let (claim, gpus) = (&vacancy.ended.claim, &vacancy.ended.gpus);
+                Either::Left(std::iter::once(Part {
+                    name: vacancy.slot(),
+                    claim,
+                    ports: &[],
+                    gpus,
+                }))
+            }
+            KeptPlace::Reservation(head) => {
+                Either::Right(head.reserved_on(worker).map(|(claim, place)| Part {
+                    name: &claim.name,
+                    claim,
+                    ports: &place.ports,
+                    gpus: &place.gpus,
+                }))
+            }
+        }
+    }
+}
+
+impl State {
+    /// The places that are kept on a worker: its vacancies, and then its reservations in the order
+    /// of the queue. `before` omits the reservations from that position on.
+    pub(crate) fn kept_on<'a>(
+        &'a self,
+        worker: &WorkerName,
+        before: Option<OrderKey>,
+    ) -> impl Iterator<Item = KeptPlace<'a>> + use<'a> {
+        let heads = self.queue.reserved_on.values(worker.clone());
+        let heads = heads.take_while(move |head| before.is_none_or(|before| *head < before));
+        let reservations = heads.map(|head| KeptPlace::Reservation(self.queue.get(head.arrived)));
+        self.vacancies_on(worker).map(KeptPlace::Vacancy).chain(reservations)
+    }
+
+    fn kept_parts<'a>(&'a self, worker: &'a WorkerName) -> impl Iterator<Item = Part<'a>> {
+        self.kept_on(worker, None).flat_map(|kept| kept.parts_on(worker))
+    }
+
+    /// The indexes of the kept GPUs of a worker, each with the slot or the claim for which it is
+    /// kept. A GPU can appear several times.
+    pub fn kept_gpus<'a>(
+        &'a self,
+        worker: &'a WorkerName,
+    ) -> impl Iterator<Item = (u32, &'a InstanceName)> {
+        let parts = self.kept_parts(worker);
+        parts.flat_map(|Part { name, gpus, .. }| gpus.iter().map(move |gpu| (gpu.index, name)))
+    }
+
+    /// The ports of a worker that heads have reserved. A port can appear several times.
+    pub(crate) fn ports_of_reservations(&self, worker: &WorkerName) -> Vec<u16> {
+        self.kept_parts(worker).flat_map(|part| part.ports).map(|port| port.number).collect()
+    }
+
+    /// The resources that are free, but reserved. A GPU counts if it is idle. Takes
+    /// O(reservations).
+    pub fn idle_reserved(&self) -> Usage {
+        let mut idle = Usage::default();
+        for worker in self.queue.reserved_workers.keys().filter_map(|name| self.worker(name)) {
+            let mut rest = Worker::clone(worker);
+            for kept in self.kept_on(&worker.name, None).filter(|kept| kept.head().is_some()) {
+                rest.withhold(kept);
+            }
+
+            let free_bytes = |w: &Worker| w.gpus.iter().map(|gpu| gpu.free_bytes()).sum::<u64>();
+            idle.gpus += worker.idle_gpus() - rest.idle_gpus();
+            idle.gpu_memory_bytes += free_bytes(worker) - free_bytes(&rest);
+            idle.ports += worker.free_ports() - rest.free_ports();
+        }
+        idle
+    }
+}
+
+impl Worker {
+    /// Marks a kept place as held, so that a placement cannot use it. Call this only on a copy.
+    pub(crate) fn withhold(&mut self, kept: KeptPlace<'_>) {
+        let name = self.name.clone();
+        for part in kept.parts_on(&name) {
+            match kept {
+                KeptPlace::Vacancy(_) => _ = self.withhold_all(part.claim, part.gpus),
+                // Others may still hold some of it.
+                KeptPlace::Reservation(_) => self.withhold_free(part.claim, part.ports, part.gpus),
+            }
+        }
+    }
+}
