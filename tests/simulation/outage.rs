@@ -41,7 +41,7 @@ impl Timer {
         match self {
             Timer::Lease(id) => table.lease(id).is_some(),
             Timer::ConfirmDeadline => {
-                table.reserved().any(|held| held.worker.as_str() == PLAIN_WORKER)
+                table.in_phase_reserved().any(|held| held.worker.as_str() == PLAIN_WORKER)
             }
             Timer::Silence => table.workers_after(None).any(|worker| {
                 worker.name.as_str() == SILENT_WORKER && worker.phase != WorkerPhase::Lost

@@ -345,7 +345,11 @@ impl Sim {
             |sim| {
                 let state = sim.reference();
                 let leases = state.leases_after(None).map(|lease| format!("lease {}", lease.id));
-                Ok(state.reserved().map(|held| held.name().to_string()).chain(leases).collect())
+                Ok(state
+                    .in_phase_reserved()
+                    .map(|held| held.name().to_string())
+                    .chain(leases)
+                    .collect())
             },
         )?;
         self.wait_for_expiries()?;

@@ -224,7 +224,7 @@ fn with_successors() -> State {
     state
 }
 
-/// The predecessor of the request has just ended, and the scan for its restart is pending.
+/// The old server of the request has just ended, and the scan for its restart is pending.
 fn with_waiting_slot() -> State {
     let state = state_after_rise(&[
         make::register("w", make::spec(&[], &[24])),
@@ -235,7 +235,7 @@ fn with_waiting_slot() -> State {
         Command::Dispatch,
         make::release("web.a", Token(4)),
     ]);
-    assert_eq!(state.requests().next().unwrap().status, Status::AwaitsPredecessor);
+    assert_eq!(state.requests().next().unwrap().status, Status::AwaitsOutgoing);
     state
 }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use portwarden_table::{
     Allocation, Claim, Command, EntryBudget, InstanceName, InstanceReport, LeaseId, Millis, Origin,
-    Outcome, Refusal, ReleaseFacts, Request, RequestExtensions, RequestOptions, Revision,
-    SERVICES_LEVEL, State, StopKind, Succession, Token, limits,
+    Outcome, Refusal, ReleaseFacts, Request, RequestKind, RequestOptions, Revision, SERVICES_LEVEL,
+    State, StopKind, Succession, Token, limits,
 };
 
 use crate::service::Call;
@@ -22,15 +22,15 @@ struct NewClaim {
     claim: Arc<Claim>,
     priority: i32,
     may_wait: bool,
-    extensions: RequestExtensions,
+    kind: RequestKind,
     known: Revision,
     /// The server that the table must stop for this claim.
-    predecessor: Option<Predecessor>,
+    replaced: Option<Replaced>,
 }
 
 /// The fields of a [`Succession`] that concern the old server.
 #[derive(Debug, Clone)]
-struct Predecessor {
+struct Replaced {
     name: InstanceName,
     token: Token,
     reason: &'static str,
@@ -63,7 +63,7 @@ impl Steps {
 impl NewClaim {
     fn command(&self, lease: Option<LeaseId>) -> Command {
         let wait = lease.filter(|_| self.may_wait);
-        if let Some(Predecessor { name, token, reason, instead_of }) = self.predecessor.clone() {
+        if let Some(Replaced { name, token, reason, instead_of }) = self.replaced.clone() {
             return Command::Replace(Box::new(Succession {
                 name,
                 token,
@@ -76,7 +76,7 @@ impl NewClaim {
             }));
         }
 
-        let NewClaim { priority, extensions, .. } = *self;
+        let (priority, extensions) = (self.priority, self.kind.into());
         Command::Allocate {
             claims: [self.claim.clone()].into(),
             confirm_within: Millis(limits::SPAN_MAX_MS),
@@ -154,8 +154,8 @@ impl Draft {
     }
 
     /// Requests a server that may wait in the queue.
-    pub fn queue(&mut self, claim: Claim, extensions: RequestExtensions) -> Result<(), Refusal> {
-        self.add_claim(NewClaim { extensions, ..self.new_claim(claim) })
+    pub fn queue(&mut self, claim: Claim, kind: RequestKind) -> Result<(), Refusal> {
+        self.add_claim(NewClaim { kind, ..self.new_claim(claim) })
     }
 
     /// Stops a server, and queues its successor in place of the waiting request `instead_of`.
@@ -169,8 +169,8 @@ impl Draft {
         if self.state.feature_level >= SERVICES_LEVEL {
             let (name, token) = (held.name().clone(), held.token);
             let instead_of = instead_of.map(|request| request.name().clone());
-            let predecessor = Some(Predecessor { name, token, reason, instead_of });
-            return self.add_claim(NewClaim { predecessor, ..self.new_claim(claim) });
+            let replaced = Some(Replaced { name, token, reason, instead_of });
+            return self.add_claim(NewClaim { replaced, ..self.new_claim(claim) });
         }
 
         // An older table keeps only the place that the server leaves.
@@ -178,7 +178,7 @@ impl Draft {
             self.withdraw(request, Unwanted::Surplus)?;
         }
         self.stop(held.name(), held.token, reason, false)?;
-        self.queue(claim, RequestExtensions::default())
+        self.queue(claim, RequestKind::Ordinary)
     }
 
     fn new_claim(&self, claim: Claim) -> NewClaim {
@@ -186,9 +186,9 @@ impl Draft {
             claim: Arc::new(claim),
             priority: self.priority,
             may_wait: true,
-            extensions: RequestExtensions::default(),
+            kind: RequestKind::Ordinary,
             known: self.read_at,
-            predecessor: None,
+            replaced: None,
         }
     }
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_table::{
-    AllocationStatus, Claim, InstanceName, LeaseId, Refusal, Request, RequestExtensions,
-    SERVICES_LEVEL, State, limits,
+    AllocationStatus, Claim, InstanceName, LeaseId, Refusal, Request, RequestKind, SERVICES_LEVEL,
+    State, limits,
 };
 
 use crate::assessment::Assessment;
@@ -176,8 +176,8 @@ impl Planner<'_> {
 
     fn request_missing(&mut self, template: &Template) {
         for slot in self.open_slots(self.assessment.missing()) {
-            let extensions = self.extensions_instead_of(self.roster.unreachable_in(&slot));
-            if !self.request(template, &slot, extensions) {
+            let kind = self.kind_instead_of(self.roster.unreachable_in(&slot));
+            if !self.request(template, &slot, kind) {
                 return;
             }
         }
@@ -193,7 +193,7 @@ impl Planner<'_> {
         if assessment.missing() == 0 && assessment.crash_looping() == 0 {
             let for_old = assessment.old_to_replace().min(assessment.surge_left());
             for slot in self.open_slots(assessment.failing_to_replace().max(for_old)) {
-                self.request(template, &slot, self.extensions_of_replacement());
+                self.request(template, &slot, self.kind_of_replacement());
             }
         }
     }
@@ -369,29 +369,23 @@ impl Planner<'_> {
 
         // The claim is refused if the cluster has no such place. The progress already says so.
         if let Some(claim) = wanted.filter(|_| self.can_step()) {
-            let extensions = RequestExtensions {
-                is_placeholder: Some(true),
-                ..self.extensions_of_replacement()
-            };
-            let _ = self.try_step(|_, draft| draft.queue(claim, extensions));
+            let kind = RequestKind::Placeholder { is_move: self.kind_of_replacement().is_move() };
+            let _ = self.try_step(|_, draft| draft.queue(claim, kind));
         }
     }
 
-    fn extensions_of_replacement(&self) -> RequestExtensions {
+    fn kind_of_replacement(&self) -> RequestKind {
         let draining = self.roster.counted().filter(|server| server.is_on_draining_worker());
-        self.extensions_instead_of(draining)
+        self.kind_instead_of(draining)
     }
 
     /// Marks a request as a move if it has the size of one of these servers, which must leave their
     /// workers. The queue then ignores how many GPUs its owner holds.
-    fn extensions_instead_of<'a>(
-        &self,
-        leaving: impl IntoIterator<Item = &'a Server>,
-    ) -> RequestExtensions {
+    fn kind_instead_of<'a>(&self, leaving: impl IntoIterator<Item = &'a Server>) -> RequestKind {
         let gpus = self.call.service.template.as_ref().map(|own| &own.claim.gpus);
         let is_move = self.draft.state.feature_level >= SERVICES_LEVEL
             && leaving.into_iter().any(|server| Some(&server.held.claim.gpus) == gpus);
-        RequestExtensions { is_move: is_move.then_some(true), ..RequestExtensions::default() }
+        if is_move { RequestKind::Move } else { RequestKind::Ordinary }
     }
 
     // Rule 5.
@@ -407,7 +401,7 @@ impl Planner<'_> {
             // The claim is refused if the cluster has no other place.
             let (mut draft, name) = (self.draft.clone(), claim.name.clone());
             if !self.can_step()
-                || draft.queue(claim, RequestExtensions::default()).is_err()
+                || draft.queue(claim, RequestKind::Ordinary).is_err()
                 || draft
                     .state
                     .request(&name)
@@ -478,19 +472,14 @@ impl Planner<'_> {
 
     /// Requests a server for the slot. It waits in the queue if it fits nowhere. Returns whether
     /// the slot now has a grant or a request.
-    fn request(
-        &mut self,
-        template: &Template,
-        slot: &InstanceName,
-        extensions: RequestExtensions,
-    ) -> bool {
+    fn request(&mut self, template: &Template, slot: &InstanceName, kind: RequestKind) -> bool {
         let claim_now = |planner: &Self, draft: &mut Draft| {
             planner.claim_now(draft, template, slot, Avoid::Nothing)
         };
         let Some(waiting) = self.roster.request_for(slot) else {
             return self.step(|planner, draft| {
                 let claim = planner.claim_avoiding(template, slot, Avoid::Nothing);
-                claim_now(planner, draft).or_else(|_| draft.queue(claim, extensions))
+                claim_now(planner, draft).or_else(|_| draft.queue(claim, kind))
             });
         };
 

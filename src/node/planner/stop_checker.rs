@@ -47,7 +47,7 @@ impl StopChecker {
         let mut outcomes = Vec::new();
         for event in events {
             if let Event::Allocated(new) = event
-                && let Some(at) = self.position_of_predecessor(new)
+                && let Some(at) = self.position_of_replaced(new)
             {
                 self.0.remove(at);
                 outcomes.push(StopOutcome::Replaced(new.clone()));
@@ -63,7 +63,7 @@ impl StopChecker {
     }
 
     /// Prefers the server of the same slot.
-    fn position_of_predecessor(&self, new: &Allocation) -> Option<usize> {
+    fn position_of_replaced(&self, new: &Allocation) -> Option<usize> {
         let all = self.0.iter().enumerate();
         let own = all.filter(|(_, followed)| followed.has_service_of(&new.claim, &new.grant.by));
         own.min_by_key(|(_, old)| old.stopped.claim.slot != new.claim.slot).map(|(at, _)| at)

@@ -171,8 +171,8 @@ pub use values::place::Place;
 pub use values::predecessor::{Predecessor, PredecessorNode};
 pub use values::quota::{Excess, Limit, Quota, Usage};
 pub use values::request::{
-    Departure, Guarantee, OrderKey, Request, RequestOptions, Reservation, Standing, Status,
-    check_priority,
+    Departure, Guarantee, OrderKey, Request, RequestKind, RequestOptions, Reservation, Standing,
+    Status, check_priority,
 };
 pub use values::run_times::RunTimes;
 pub use values::selector::{Selector, Term, Values};

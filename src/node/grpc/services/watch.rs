@@ -130,7 +130,7 @@ pub(crate) fn watch_event(
             let status = match request.status {
                 table::Status::Waiting => "waiting",
                 table::Status::OverQuota(_) => "over quota",
-                table::Status::AwaitsPredecessor | table::Status::Guaranteed(_) => {
+                table::Status::AwaitsOutgoing | table::Status::Guaranteed(_) => {
                     "awaits its predecessor"
                 }
                 table::Status::Reserved(_) => "reserved",

@@ -238,7 +238,7 @@ impl World {
         let is_late = |held: &&Arc<Allocation>| {
             held.is_handover_without_runner() && now >= self.granted_at[held.name()] + 60
         };
-        for held in self.state.reserved().filter(is_late).cloned().collect_vec() {
+        for held in self.state.in_phase_reserved().filter(is_late).cloned().collect_vec() {
             self.apply(&make::reclaim_unconfirmed(&held));
             self.failures.insert(held.name().clone(), Failure::Uncollected);
             self.note(format!("{} expires", held.name()));

@@ -487,7 +487,7 @@ impl TimerQueue {
                 self.track_end(allocation);
             }
         }
-        for allocation in state.reserved() {
+        for allocation in state.in_phase_reserved() {
             if !self.deadlines.contains_key(&TimerKey::Confirm(allocation.name().clone())) {
                 self.track(allocation);
             }

@@ -7,9 +7,8 @@ use bincode::{BorrowDecode, Encode};
 use crate::limits::SPAN_MAX_MS;
 use crate::values::claim::Claim;
 use crate::values::digest::Digest;
-use crate::values::extensions::RequestExtensions;
 use crate::values::names::{InstanceName, Leader, LeaseId, Millis, Revision, Token};
-use crate::values::request::RequestOptions;
+use crate::values::request::{RequestKind, RequestOptions};
 use crate::values::worker_spec::WorkerIdentity;
 
 /// The origin of a command that both an operator and the leader can propose.
@@ -170,7 +169,7 @@ impl Succession {
         RequestOptions {
             priority: self.priority,
             wait: Some(self.lease),
-            extensions: RequestExtensions { is_successor: Some(true), ..Default::default() },
+            extensions: RequestKind::Successor.into(),
             ..RequestOptions::default()
         }
     }

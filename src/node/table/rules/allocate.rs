@@ -197,7 +197,7 @@ impl Change<'_> {
     // Step 3: place.
 
     fn place(&mut self, claims: &[Arc<Claim>], to: &Grantee) -> Result<Placed, Refusal> {
-        if let Some(lease) = to.options.wait.filter(|_| to.options.is_placeholder()) {
+        if let Some(lease) = to.options.wait.filter(|_| to.options.kind().is_placeholder()) {
             return Ok(Placed::Later(lease));
         }
         self.restart_or_else(claims, to, |change| change.place_as_new(claims, to))

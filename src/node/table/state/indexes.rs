@@ -44,8 +44,7 @@ pub(crate) struct Indexes {
     pub contested_addresses: OrdSet<SmolStr>,
     /// The workers that are not `Ready`.
     pub not_ready: OrdSet<WorkerName>,
-    /// The allocations in the phase `Reserved`.
-    pub reserved: OrdSet<InstanceName>,
+    pub in_phase_reserved: OrdSet<InstanceName>,
     /// The allocations in the phase `Lingering`.
     pub lingering: OrdSet<InstanceName>,
     /// The allocations that are expected to end soon.
@@ -149,7 +148,7 @@ impl Indexes {
                 set.remove(held.name());
             }
         };
-        update(&mut self.reserved, |held| held.phase() == Phase::Reserved);
+        update(&mut self.in_phase_reserved, |held| held.phase() == Phase::Reserved);
         update(&mut self.lingering, |held| held.phase() == Phase::Lingering);
         update(&mut self.leaving, Allocation::is_leaving);
         update(&mut self.overdue, |held| held.overdue && held.phase() != Phase::Lingering);

@@ -311,8 +311,8 @@ impl State {
     }
 
     /// The allocations in the phase `Reserved`, ordered by name.
-    pub fn reserved(&self) -> impl Iterator<Item = &Arc<Allocation>> {
-        self.indexes.reserved.iter().filter_map(|name| self.allocations.get(name))
+    pub fn in_phase_reserved(&self) -> impl Iterator<Item = &Arc<Allocation>> {
+        self.indexes.in_phase_reserved.iter().filter_map(|name| self.allocations.get(name))
     }
 
     /// The allocations in the phase `Lingering`, ordered by name.
@@ -341,7 +341,7 @@ impl State {
     }
 
     pub fn phase_count(&self, phase: Phase) -> usize {
-        let Indexes { reserved, lingering, .. } = &self.indexes;
+        let Indexes { in_phase_reserved: reserved, lingering, .. } = &self.indexes;
         match phase {
             Phase::Reserved => reserved.len(),
             Phase::Lingering => lingering.len(),

@@ -201,19 +201,19 @@ impl State {
     pub(crate) fn is_leaving_shared_gpu(&self, owner: &Owner) -> bool {
         let heads = self.queue.reserved_by.values(owner.clone());
         heads.map(|head| self.queue.get(head.arrived)).any(|head| {
-            let old = self.predecessor_of_successor(head);
+            let old = self.server_replaced_by(head);
             old.is_some_and(|old| old.gpus.iter().any(|gpu| !gpu.exclusive))
                 && self.further_need(head, Limit::Gpus) > 0
         })
     }
 
     /// The amount that the grant of a head adds to its owner's usage. A successor gets back the
-    /// amount of its predecessor, or of the vacancy that this has left.
+    /// amount of its old server, or of the vacancy that this has left.
     fn further_need(&self, head: &Request, limit: Limit) -> u64 {
         let need = self.need(&head.claims, limit);
         let Some(guarantee) = head.guarantee() else { return need };
         let vacated = || self.vacancies_for(head).next().map(|vacancy| &vacancy.ended);
-        let old = self.predecessor_of_successor(head).or_else(vacated);
+        let old = self.server_replaced_by(head).or_else(vacated);
         let Some(old) = old.filter(|old| old.owner == head.owner) else { return need };
 
         let mut returned = Usage::default();

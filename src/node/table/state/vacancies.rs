@@ -49,9 +49,9 @@ impl State {
     }
 
     /// The server that a guaranteed request replaces, until it has ended.
-    pub(crate) fn predecessor_of_successor(&self, request: &Request) -> Option<&Arc<Allocation>> {
+    pub(crate) fn server_replaced_by(&self, request: &Request) -> Option<&Arc<Allocation>> {
         // A later allocation can have the same name.
-        let named = self.allocation(&request.guarantee()?.predecessor);
+        let named = self.allocation(&request.guarantee()?.replaces);
         named.filter(|held| held.grant.gang < request.arrived)
     }
 

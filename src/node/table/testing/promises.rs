@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use itertools::Itertools as _;
 
-use super::restart_promises::{self, awaits_predecessor, filled_vacancy, kept_for};
+use super::restart_promises::{self, awaits_outgoing, filled_vacancy, kept_for};
 use crate::make::{ORIGIN, force_now};
 use crate::*;
 
@@ -75,7 +75,7 @@ pub fn check_settled(state: &State) -> Checked {
             ensure!(!head_fits(state, head), "{name} waits, but fits");
             ensure!(
                 !lacks_reservation(state, head)
-                    || awaits_predecessor(state, head)
+                    || awaits_outgoing(state, head)
                     || defers(state, head),
                 "{name} is first, but has no reservation"
             );
@@ -83,7 +83,7 @@ pub fn check_settled(state: &State) -> Checked {
             let preemptible = |held: &Allocation| held.grant.preemptible && !held.overdue;
             let could_preempt = !head.preemptible
                 && is_preemption_promised(state)
-                && !awaits_predecessor(state, head)
+                && !awaits_outgoing(state, head)
                 && !has_hard_reservation(head)
                 && fits(without(available_to(state, head), preemptible), &head.claims);
             ensure!(!could_preempt, "{name} waits for preemptible allocations, but has no victims");
@@ -107,7 +107,9 @@ pub fn check_settled(state: &State) -> Checked {
         }
 
         let is_second = |other: &Arc<Request>| {
-            other.owner == head.owner && is_rival_ahead(other, head) && !has_hard_reservation(other)
+            other.owner == head.owner
+                && is_competitor_ahead(other, head)
+                && !has_hard_reservation(other)
         };
         ensure!(
             has_hard_reservation(head) || !state.requests().any(is_second),
@@ -137,7 +139,7 @@ fn check_times(state: &State) -> Checked {
             Standing::Reserved(_) => head.reservation().is_some(),
             _ if head.reservation().is_some() => false,
             Standing::PassedOver => waited >= delay,
-            standing if head.extensions.is_move.is_some() => standing == Standing::Holds(0),
+            standing if head.kind().is_move() => standing == Standing::Holds(0),
             standing => {
                 waited < delay + MINUTE_MS
                     && standing
@@ -429,7 +431,10 @@ impl Step<'_> {
         let workers: BTreeSet<_> = reserved.map(|place| &place.worker).collect();
         let is_allowed = head.reservation().is_none_or(|reservation| reservation.is_hard)
             || workers.len() <= self.after.worker_count().div_ceil(4)
-            || !self.after.requests().any(|other| is_rival_ahead(other, head) && counts(other));
+            || !self
+                .after
+                .requests()
+                .any(|other| is_competitor_ahead(other, head) && counts(other));
         ensure!(is_allowed, "with {}, {} workers are reserved", head.name(), workers.len());
         Ok(())
     }
@@ -646,7 +651,7 @@ fn is_equal(a: &Request, b: &Request) -> bool {
     };
     let has_own_line = [a, b]
         .iter()
-        .any(|request| request.extensions.is_successor.is_some() || request.is_placeholder());
+        .any(|request| request.kind() == RequestKind::Successor || request.is_placeholder());
     !has_own_line
         && (a.priority, a.preemptible, a.time) == (b.priority, b.preemptible, b.time)
         && a.claims.iter().map(asks).eq(b.claims.iter().map(asks))
@@ -666,7 +671,7 @@ fn heads(state: &State) -> impl Iterator<Item = &Arc<Request>> {
 
 /// Whether `other` is ahead with a reservation, and both ask for whole GPUs of the same workers and
 /// models.
-fn is_rival_ahead(other: &Request, head: &Request) -> bool {
+fn is_competitor_ahead(other: &Request, head: &Request) -> bool {
     let whole = |claim: &Arc<Claim>| {
         let gpus = claim.gpus.as_ref()?;
         matches!(gpus.which, GpuChoice::Count(_, GpuShare::Exclusive))
@@ -768,7 +773,7 @@ fn replaces(state: &State, request: &Request) -> bool {
         || request.slots().any(|slot| state.out_of_contact_in(slot).next().is_some())
 }
 
-/// Whether the head must be granted if it fits. A successor waits for its predecessor.
+/// Whether the head must be granted if it fits. A successor waits for its old server.
 fn may_start(state: &State, head: &Request) -> bool {
     head.guarantee().is_none() && !head.is_placeholder() && is_surely_within_quota(state, head)
 }

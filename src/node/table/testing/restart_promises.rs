@@ -51,11 +51,11 @@ pub(super) fn check_step(before: &State, events: &[Event], after: &State) -> Res
 pub(super) fn check_waiting(state: &State) -> Result<(), String> {
     for request in state.requests().filter(|request| request.slots().next().is_some()) {
         let name = request.name();
-        let is_rival = |other: &Arc<Request>| {
+        let is_competitor = |other: &Arc<Request>| {
             other != request && other.slots().any(|slot| request.slots().any(|own| own == slot))
         };
         let fills = |held: &Arc<Allocation>| held.stop.is_none() && !held.observed.worker_lost;
-        if state.requests().any(is_rival) || in_slots_of(state, request).any(fills) {
+        if state.requests().any(is_competitor) || in_slots_of(state, request).any(fills) {
             return Err(format!("{name} waits for a slot that is taken"));
         }
         if state.vacancies().any(|vacancy| is_due(state, vacancy, request)) {
@@ -153,7 +153,7 @@ fn is_open_to(before: &State, vacancy: &Vacancy, held: &Allocation) -> bool {
 }
 
 /// Whether an allocation of the head's owner and slot is about to end.
-pub(super) fn awaits_predecessor(state: &State, head: &Request) -> bool {
+pub(super) fn awaits_outgoing(state: &State, head: &Request) -> bool {
     in_slots_of(state, head).any(|held| held.owner == head.owner && held.is_leaving())
 }
 

@@ -543,7 +543,7 @@ fn growing_horizon() -> Vec<Command> {
 }
 
 /// A slot has one waiting request. That leaves when another claim fills the slot, and gets the
-/// vacancy of its predecessor before an earlier job. The table is empty.
+/// vacancy of its old server before an earlier job. The table is empty.
 fn waiting_slots() -> Vec<Command> {
     let (wait, token) = (waiting(LeaseId(1)), Token(3));
     let replica = |slot, name| Claim { slot: Some(instance(slot)), ..claim(name, "y1").count(1) };

@@ -84,7 +84,7 @@ fn allocations_are_counted_and_listed_by_phase() {
     t.bound(claim("c", "w").count(1));
     let listed: Vec<_> = t.state.lingering().map(|a| a.name().as_str()).collect();
     assert_eq!(listed, ["a"]);
-    let listed: Vec<_> = t.state.reserved().map(|a| a.name().as_str()).collect();
+    let listed: Vec<_> = t.state.in_phase_reserved().map(|a| a.name().as_str()).collect();
     assert_eq!(listed, ["b"]);
     for phase in [Phase::Reserved, Phase::Bound, Phase::Lingering] {
         assert_eq!(t.state.phase_count(phase), 1, "{phase:?}");

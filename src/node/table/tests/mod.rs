@@ -272,7 +272,7 @@ fn status(request: &Request) -> &'static str {
     match &request.status {
         Status::Waiting => "waiting",
         Status::OverQuota(_) => "over quota",
-        Status::AwaitsPredecessor => "awaits its predecessor",
+        Status::AwaitsOutgoing => "awaits its predecessor",
         Status::Guaranteed(_) => "guaranteed",
         Status::Reserved(reservation) if reservation.is_hard => "preempting",
         Status::Reserved(_) => "reserved",

@@ -373,8 +373,7 @@ impl Op {
             }
             Op::Placeholder(gpus, is_move) => {
                 let mut options = waiting(lease(0)?);
-                options.extensions.is_placeholder = Some(true);
-                options.extensions.is_move = is_move.then_some(true);
+                options.extensions = RequestKind::Placeholder { is_move: *is_move }.into();
                 let any = claim("next", "any").select("", Policy::Binpack).gpus_alone(*gpus);
                 submit(&[name((0, &any))], options)
             }
@@ -416,7 +415,8 @@ impl Op {
             }
             Op::Cancel(n) => {
                 let waiting = state.requests().map(|request| &request.claims[0]);
-                let claim = nth(waiting.chain(state.reserved().map(|held| &held.claim)), *n)?;
+                let claim =
+                    nth(waiting.chain(state.in_phase_reserved().map(|held| &held.claim)), *n)?;
                 cancel(&[Claim::clone(claim)])
             }
             Op::Stop(n) => {

@@ -90,14 +90,11 @@ extensions! {
 
 extensions! {
     /// The later fields of [`RequestOptions`](crate::RequestOptions), and so of a waiting request.
+    /// These three are the stored form of a [`RequestKind`](crate::RequestKind).
     #[derive(Copy)]
     pub struct RequestExtensions {
-        /// The request comes from [`Command::Replace`](crate::Command), and has a line of its own.
         1 => is_successor: bool, since SERVICES_LEVEL;
-        /// The request only keeps a position in the queue for a later successor (`successors.rs`).
         2 => is_placeholder: bool, since SERVICES_LEVEL;
-        /// The request replaces a server of the same size on a draining or lost worker. Its owner
-        /// gains no GPU, so it competes like the request of an owner who has none.
         3 => is_move: bool, since SERVICES_LEVEL;
     }
 }

@@ -33,9 +33,57 @@ pub struct RequestOptions {
     pub extensions: RequestExtensions,
 }
 
+/// The purpose of a request. [`RequestExtensions`] stores it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RequestKind {
+    Ordinary,
+    /// The request replaces a server of the same size on a draining or lost worker. Its owner gains
+    /// no GPU, so it competes like the request of an owner who has none.
+    Move,
+    /// The request only keeps a position in the queue for a later successor (`successors.rs`). With
+    /// `is_move`, it competes like a move.
+    Placeholder {
+        is_move: bool,
+    },
+    /// The request comes from [`Command::Replace`](crate::Command).
+    Successor,
+}
+
+impl RequestKind {
+    pub fn is_move(self) -> bool {
+        matches!(self, RequestKind::Move | RequestKind::Placeholder { is_move: true })
+    }
+
+    pub fn is_placeholder(self) -> bool {
+        matches!(self, RequestKind::Placeholder { .. })
+    }
+
+    /// Whether the request never waits behind an equal one of its owner.
+    pub(crate) fn has_own_line(self) -> bool {
+        self.is_placeholder() || self == RequestKind::Successor
+    }
+}
+
+impl From<RequestKind> for RequestExtensions {
+    fn from(kind: RequestKind) -> Self {
+        RequestExtensions {
+            is_successor: (kind == RequestKind::Successor).then_some(true),
+            is_placeholder: kind.is_placeholder().then_some(true),
+            is_move: kind.is_move().then_some(true),
+        }
+    }
+}
+
 impl RequestOptions {
-    pub(crate) fn is_placeholder(&self) -> bool {
-        self.extensions.is_placeholder == Some(true)
+    pub fn kind(&self) -> RequestKind {
+        match self.extensions {
+            RequestExtensions { is_placeholder: Some(true), is_move, .. } => {
+                RequestKind::Placeholder { is_move: is_move == Some(true) }
+            }
+            RequestExtensions { is_successor: Some(true), .. } => RequestKind::Successor,
+            RequestExtensions { is_move: Some(true), .. } => RequestKind::Move,
+            RequestExtensions { .. } => RequestKind::Ordinary,
+        }
     }
 
     /// The lowest feature level at which all nodes accept a request for these claims.
@@ -108,14 +156,14 @@ pub enum Status {
     Reserved(Arc<Reservation>),
     /// An allocation of the request's slot is about to end and to leave a vacancy. Until then, the
     /// request takes only resources that are free.
-    AwaitsPredecessor,
+    AwaitsOutgoing,
     Guaranteed(Arc<Guarantee>),
 }
 
 /// The place that a request gets once the server that it replaces has ended (`successors.rs`).
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Guarantee {
-    pub predecessor: InstanceName,
+    pub replaces: InstanceName,
     pub reservation: Reservation,
 }
 
@@ -221,7 +269,7 @@ impl Request {
         match &self.status {
             Status::Reserved(reservation) => Some(reservation),
             Status::Guaranteed(guarantee) => Some(&guarantee.reservation),
-            Status::Waiting | Status::OverQuota(_) | Status::AwaitsPredecessor => None,
+            Status::Waiting | Status::OverQuota(_) | Status::AwaitsOutgoing => None,
         }
     }
 
@@ -229,8 +277,12 @@ impl Request {
         if let Status::Guaranteed(guarantee) = &self.status { Some(guarantee) } else { None }
     }
 
+    pub fn kind(&self) -> RequestKind {
+        self.options().kind()
+    }
+
     pub fn is_placeholder(&self) -> bool {
-        self.options().is_placeholder()
+        self.kind().is_placeholder()
     }
 
     /// The leases whose limit of allocations the request counts against. Each claim counts once on
@@ -322,9 +374,9 @@ fn needs(claim: &Arc<Claim>) -> impl Encode + PartialEq {
 /// Computes the shape of a request.
 pub(crate) fn shape(claims: &[Arc<Claim>], options: RequestOptions) -> Shape {
     // A new extension does not compile until it is hashed or ignored here.
-    let RequestExtensions { is_successor, is_placeholder, is_move: _ } = options.extensions;
+    let RequestExtensions { is_successor: _, is_placeholder: _, is_move: _ } = options.extensions;
     let mut hasher = Hasher::default();
-    if [is_successor, is_placeholder].contains(&Some(true)) {
+    if options.kind().has_own_line() {
         hasher.add(&claims[0].name);
     }
     hasher.add((options.priority, options.preemptible, options.time));

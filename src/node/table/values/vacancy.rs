@@ -23,7 +23,7 @@ pub(crate) const VACANCY_SPAN: Millis = Millis(VACANCY_TTL_MS + 2000);
 /// A slot of one owner. Another owner who uses the same slot inherits nothing.
 pub(crate) type OwnedSlot = (Owner, InstanceName);
 
-/// The GPUs, CPUs and host memory of an ended allocation, which are reserved for the next
+/// The GPUs, CPUs and host memory of an ended allocation, which are kept for the next
 /// allocation of its owner and slot.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Vacancy {

@@ -57,7 +57,7 @@ pub fn possible_system_commands(state: &State) -> Vec<Command> {
     let leases = state.leases_after(None).map(|lease| lease.id);
     let mut commands: Vec<_> =
         leases.map(|id| Command::ExpireLease { id, under: Leader::default() }).collect();
-    commands.extend(state.reserved().filter_map(|held| unconfirmed(state, held.name())));
+    commands.extend(state.in_phase_reserved().filter_map(|held| unconfirmed(state, held.name())));
     commands.extend(state.leaving().filter_map(|held| overdue(state, held.name())));
     for worker in state.workers_after(None) {
         if worker.has_agent() {

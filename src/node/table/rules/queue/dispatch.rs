@@ -79,7 +79,7 @@ impl Change<'_> {
     ///
     /// 1. Correct its standing.
     /// 2. Grant it, or mark it as over quota. A placeholder only reserves its place.
-    /// 3. Let it await its predecessor.
+    /// 3. Let it await the outgoing allocation of its slot.
     /// 4. Reset a status that no longer applies.
     ///
     /// The search for its place starts at the worker `changed`.
@@ -120,8 +120,8 @@ impl Change<'_> {
             return true;
         }
 
-        if self.state.predecessor_of(head).is_some() {
-            self.set_status(head, Status::AwaitsPredecessor);
+        if self.state.outgoing_for(head).is_some() {
+            self.set_status(head, Status::AwaitsOutgoing);
             return true;
         }
 
@@ -131,7 +131,7 @@ impl Change<'_> {
     /// Makes the head an ordinary waiting one if its status no longer applies, or if its
     /// reservation can no longer be met. Returns whether it has done so.
     fn reset_stale_status(&mut self, head: &Request, changed: Option<&WorkerName>) -> bool {
-        if matches!(head.status, Status::OverQuota(_) | Status::AwaitsPredecessor)
+        if matches!(head.status, Status::OverQuota(_) | Status::AwaitsOutgoing)
             || !self.with_budget(|state, budget| state.can_be_met(head, changed, budget))
         {
             // If the head is now the first of its shape, this change schedules it again, and it can

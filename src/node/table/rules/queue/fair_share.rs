@@ -48,9 +48,7 @@ impl State {
         claims: &[Arc<Claim>],
         options: RequestOptions,
     ) -> Standing {
-        if claims.iter().all(|claim| claim.gpus.is_none())
-            || options.extensions.is_move == Some(true)
-        {
+        if claims.iter().all(|claim| claim.gpus.is_none()) || options.kind().is_move() {
             Standing::Holds(0)
         } else if options.preemptible {
             Standing::Holds(self.preemptible_usage_of(owner).gpus)

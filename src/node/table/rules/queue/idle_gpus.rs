@@ -67,8 +67,7 @@ impl State {
         };
         let idle = idle.iter().filter(|held| !held.overdue && (!may_stop || is_allowed(held)));
         let idle = idle.collect_vec();
-        let waits_for_owner =
-            matches!(head.status, Status::OverQuota(_) | Status::AwaitsPredecessor);
+        let waits_for_owner = matches!(head.status, Status::OverQuota(_) | Status::AwaitsOutgoing);
         if idle.is_empty() || head.has_hard_reservation() || waits_for_owner {
             return None;
         }

@@ -165,7 +165,7 @@ impl Change<'_> {
     /// better place.
     pub(super) fn reserve(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) {
         let found = self.with_budget(|state, budget| find(state, head, changed, budget));
-        let Some((places, own_rivals)) = found else { return };
+        let Some((places, own_competitors)) = found else { return };
         if self.continue_turn_before(head, &places) {
             return;
         }
@@ -179,8 +179,8 @@ impl Change<'_> {
 
         let reservation = Reservation { places, is_hard: false };
         self.set_status(head, Status::Reserved(Arc::new(reservation)));
-        for rival in own_rivals.iter() {
-            self.set_status(rival, Status::Waiting);
+        for competitor in own_competitors.iter() {
+            self.set_status(competitor, Status::Waiting);
         }
         self.displace_lower_priorities(head);
     }
@@ -269,7 +269,7 @@ fn find(
     // search. If hundreds of equal heads were passed over, only the first one searches.
     if !has_reservation && head.wants_gpus() {
         let mut earlier = waiting_before(state, head, named_workers(&head.claims));
-        if earlier.any(|other| is_equal_rival(other, head)) {
+        if earlier.any(|other| is_equal_competitor(other, head)) {
             return None;
         }
     }
@@ -284,8 +284,9 @@ fn find(
     let is_allowed = (is_first || state.is_within_worker_limit(new.count()))
         && state.has_room_for_reservation(&places);
     let later = own.into_iter().filter(|other| other.order_key() > order_key);
-    let rivals = later.filter(|other| state.can_use(other, &places, budget)).cloned().collect();
-    is_allowed.then_some((places, rivals))
+    let competitors =
+        later.filter(|other| state.can_use(other, &places, budget)).cloned().collect();
+    is_allowed.then_some((places, competitors))
 }
 
 /// Chooses the places to reserve. The first of these choices that exists wins:
@@ -346,7 +347,7 @@ fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mu
     let named = places.iter().map(|place| Some(place.worker.clone())).chain([None]);
     head.wants_gpus()
         && waiting_before(state, head, named).any(|other| {
-            is_equal_rival(other, head) || has_yet_to_reserve(state, other, places, budget)
+            is_equal_competitor(other, head) || has_yet_to_reserve(state, other, places, budget)
         })
 }
 
@@ -367,7 +368,7 @@ fn waiting_before<'a>(
         .filter(|other| other.priority == head.priority && other.status == Status::Waiting)
 }
 
-fn is_equal_rival(request: &Request, head: &Request) -> bool {
+fn is_equal_competitor(request: &Request, head: &Request) -> bool {
     request.owner != head.owner && request.has_same_needs(head)
 }
 

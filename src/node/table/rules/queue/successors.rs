@@ -93,7 +93,7 @@ impl Change<'_> {
 
         let request = self.state.request(&succession.claim.name).expect("it is queued").clone();
         let reservation = Reservation { places, is_hard: true };
-        let guarantee = Guarantee { predecessor: old.name().clone(), reservation };
+        let guarantee = Guarantee { replaces: old.name().clone(), reservation };
         let status = Status::Guaranteed(Arc::new(guarantee));
         Ok(Outcome::Waiting(self.change_head(Request { status, ..Request::clone(&request) })))
     }
@@ -151,26 +151,25 @@ impl Change<'_> {
         true
     }
 
-    /// Grants a successor whose predecessor has ended, or ends a guarantee that cannot be kept.
+    /// Grants a successor whose old server has ended, or ends a guarantee that cannot be kept.
     pub(super) fn serve_successor(&mut self, head: &Arc<Request>) {
-        let predecessor = self.state.predecessor_of_successor(head).cloned();
+        let replaced = self.state.server_replaced_by(head).cloned();
         let fit = |state: &State, budget: &mut _| {
             QueueSearch::of(state, head).fit_in_reservation(&head.places()[0], budget)
         };
 
-        if predecessor.is_none()
+        if replaced.is_none()
             && let Some(places) = self.with_budget(fit)
         {
             return self.grant_kept(head, places);
         }
 
         let will_fit = |state: &State, budget: &mut _| {
-            let mut later =
-                predecessor.as_ref().map_or(state.clone(), |old| state.after_end_of(old));
+            let mut later = replaced.as_ref().map_or(state.clone(), |old| state.after_end_of(old));
             later.change_worker(&head.places()[0].worker, |worker| worker.free_closing_ports());
             fit(&later, budget).is_some()
         };
-        if predecessor.as_ref().is_some_and(|old| old.overdue) || !self.with_budget(will_fit) {
+        if replaced.as_ref().is_some_and(|old| old.overdue) || !self.with_budget(will_fit) {
             self.set_status(head, Status::Waiting);
         }
     }

@@ -51,10 +51,10 @@ pub enum WaitReason {
         /// The request would start now if it were preemptible.
         is_lent: bool,
     },
-    /// The request would start now, if no place were reserved for a restart.
+    /// The request would start now, if no place were kept for a restart.
     Restart(Arc<Vacancy>),
     /// This allocation of the request's slot is about to end, and to leave its place to it.
-    Predecessor(Arc<Allocation>),
+    Outgoing(Arc<Allocation>),
     /// The workers or GPUs that could serve the request are quarantined, removed or not ready. The
     /// value is an example of a worker that is not ready.
     Unavailable(Option<Arc<Worker>>),
@@ -123,8 +123,8 @@ impl State {
             return WaitReason::Turn;
         };
 
-        if let Some(predecessor) = self.predecessor_of(&request) {
-            return WaitReason::Predecessor(predecessor.clone());
+        if let Some(outgoing) = self.outgoing_for(&request) {
+            return WaitReason::Outgoing(outgoing.clone());
         }
 
         let head = self.queue.head_of_line(shape, &request.owner);
@@ -204,17 +204,17 @@ impl State {
         let first = OrderKey { preemptible: head.preemptible, ..OrderKey::first_of(head.priority) };
         let heads = self.queue.heads.range(first..).take(PLACEMENT_CANDIDATES_MAX);
         let heads = heads.map(|order_key| self.queue.get(order_key.arrived));
-        let mut rivals = heads
+        let mut others = heads
             .take_while(|other| {
                 (other.priority, other.preemptible) == (head.priority, head.preemptible)
             })
             .filter(|other| other.owner != head.owner && other.status == Status::Waiting);
-        let rival = rivals.find(|other| {
+        let first = others.find(|other| {
             other.wants_gpus()
                 && has_fewer(other)
                 && self.can_use(other, places, &mut Budget::default())
         });
-        rival.map(|rival| rival.owner.clone())
+        first.map(|other| other.owner.clone())
     }
 
     /// Explains why a request would not fit even if all holders had ended.
@@ -401,7 +401,7 @@ impl WaitReason {
             WaitReason::Behind(head) => {
                 format!("waits behind {}, which requests the same", of(head))
             }
-            WaitReason::Predecessor(held) => {
+            WaitReason::Outgoing(held) => {
                 format!("waits for the end of {}, which it replaces", held.name())
             }
             WaitReason::Quota(excess) => excess.to_string(),

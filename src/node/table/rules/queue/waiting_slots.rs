@@ -23,7 +23,7 @@
 //! - A request gets the vacancy of its slot like a claim that arrives then (`rules/restarts.rs`),
 //!   even if it is not the head of its line. If it needs more, it competes for the rest in its
 //!   turn, and its own vacancies count as free in each of its searches.
-//! - A head neither preempts nor reserves while its *predecessor* ends: the allocation that will
+//! - A head neither preempts nor reserves while its slot has an *outgoing* allocation, which will
 //!   leave that vacancy. Otherwise each step of a rollout would preempt a job for nothing.
 //!
 //! `tests/scripts/queue_slots` runs these cases.
@@ -49,12 +49,12 @@ use crate::values::vacancy::Vacancy;
 
 impl State {
     /// Finds an allocation that is about to end, and to leave a vacancy for the request.
-    pub(super) fn predecessor_of(&self, request: &Request) -> Option<&Arc<Allocation>> {
+    pub(super) fn outgoing_for(&self, request: &Request) -> Option<&Arc<Allocation>> {
         if request.preemptible {
             return None;
         }
         if request.guarantee().is_some() {
-            return self.predecessor_of_successor(request);
+            return self.server_replaced_by(request);
         }
         let outgoing = |slot: &InstanceName| self.outgoing(&(request.owner.clone(), slot.clone()));
         request.slots().filter_map(outgoing).find(|old| self.can_continue(request, old))
@@ -100,15 +100,15 @@ impl Change<'_> {
         if let (Some(caller), Some(request)) = (self.caller, self.state.queue.for_slot(slot))
             && !self.state.is_accessible(caller, request.name())
         {
-            let rival = request.owner.qualify(request.name());
-            let what = format!("cannot use slot {slot}, because {rival} waits for it");
+            let waiting = request.owner.qualify(request.name());
+            let what = format!("cannot use slot {slot}, because {waiting} waits for it");
             return Err(Refusal::no_access(caller.name.clone(), what));
         }
         Ok(())
     }
 
     /// Removes the requests whose slots the command has filled, and schedules those whose
-    /// predecessors it may have changed.
+    /// outgoing allocations it may have changed.
     pub(crate) fn review_awaited_slots(&mut self) {
         for at in 0..self.events.len() {
             let event = &self.events[at];
@@ -180,6 +180,6 @@ impl Change<'_> {
 
         // A gang that still gets the place of a draining member needs none of another slot.
         let places = fit(Claimant::BlockedRestart(request))?;
-        self.state.predecessor_of(request).is_none().then_some(places)
+        self.state.outgoing_for(request).is_none().then_some(places)
     }
 }

@@ -237,7 +237,7 @@ impl Queue {
         match &head.status {
             Status::Waiting => self.index_group(head, (shape, ReservationKind::None), is_present),
             // The head does not preempt, so it cannot stand for the other heads of its shape.
-            Status::AwaitsPredecessor => {
+            Status::AwaitsOutgoing => {
                 for claim in &head.claims {
                     let key = (ResourceKind::of(claim), claim.placement.worker().cloned());
                     self.first_of_shape.set(key, order_key, is_present);
