@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::budget::Budget;
-use super::queue_search::QueueSearch;
+use super::claimant::QueueSearch;
 use crate::state::draining_shares::DrainingShares;
 use crate::values::claim::{Claim, GpuChoice, single_share};
 use crate::values::place::Place;

@@ -21,6 +21,7 @@ pub(crate) mod free_capacity;
 pub(crate) mod free_index;
 mod held_resources;
 pub(crate) mod indexes;
+pub(crate) mod kept_places;
 mod kept_ports;
 mod label_index;
 pub(crate) mod port_pool;
@@ -312,8 +313,8 @@ impl State {
     }
 
     /// The allocations in the phase `Reserved`, ordered by name.
-    pub fn reserved(&self) -> impl Iterator<Item = &Arc<Allocation>> {
-        self.indexes.reserved.iter().filter_map(|name| self.allocations.get(name))
+    pub fn in_phase_reserved(&self) -> impl Iterator<Item = &Arc<Allocation>> {
+        self.indexes.in_phase_reserved.iter().filter_map(|name| self.allocations.get(name))
     }
 
     /// The allocations in the phase `Lingering`, ordered by name.
@@ -342,7 +343,7 @@ impl State {
     }
 
     pub fn phase_count(&self, phase: Phase) -> usize {
-        let Indexes { reserved, lingering, .. } = &self.indexes;
+        let Indexes { in_phase_reserved: reserved, lingering, .. } = &self.indexes;
         match phase {
             Phase::Reserved => reserved.len(),
             Phase::Lingering => lingering.len(),
@@ -623,13 +624,6 @@ impl State {
     pub fn awaited_worker(&self, lease: LeaseId) -> Option<&Arc<Worker>> {
         self.lease(lease).filter(|lease| lease.allocations.is_empty())?;
         self.worker(self.queue.on_lease(lease).next()?.claims[0].placement.worker()?)
-    }
-
-    /// The reserved ports of a worker. A port can appear several times.
-    pub(crate) fn reserved_ports(&self, worker: &WorkerName) -> Vec<u16> {
-        let heads = self.queue.reserved_on.values(worker.clone());
-        let places = heads.flat_map(|head| self.queue.get(head.arrived).reserved_on(worker));
-        places.flat_map(|(_, place)| place.ports.iter().map(|port| port.number)).collect()
     }
 
     pub fn queue_len(&self) -> usize {

@@ -273,7 +273,7 @@ fn status(request: &Request) -> &'static str {
         Status::Waiting => "waiting",
         Status::OverQuota(_) => "over quota",
         Status::BlockedByServers => "blocked by servers",
-        Status::AwaitsPredecessor => "awaits its predecessor",
+        Status::AwaitsOutgoing => "awaits its predecessor",
         Status::Guaranteed(_) => "guaranteed",
         Status::Reserved(reservation) if reservation.is_hard => "preempting",
         Status::Reserved(_) => "reserved",

@@ -9,8 +9,8 @@ use portwarden_planted::{self as planted, Bug};
 use crate::command::outcome::{Event, Outcome};
 use crate::limits::ACCOUNT_BACKTRACKING_STEPS_MAX;
 use crate::placement::budget::Budget;
-use crate::placement::decision::{Decision, Grantee};
-use crate::placement::queue_search::QueueSearch;
+use crate::placement::claimant::QueueSearch;
+use crate::placement::decision::{Decision, Entitlement, Grantee};
 use crate::rules::change::Change;
 use crate::state::State;
 use crate::state::queue::scans::Scan;
@@ -79,7 +79,7 @@ impl Change<'_> {
     ///
     /// 1. Correct its standing.
     /// 2. Grant it, or mark it as over quota. A placeholder only reserves its place.
-    /// 3. Let it await its predecessor.
+    /// 3. Let it await the outgoing allocation of its slot.
     /// 4. Reset a status that no longer applies.
     ///
     /// The search for its place starts at the worker `changed`.
@@ -123,8 +123,8 @@ impl Change<'_> {
             return true;
         }
 
-        if self.state.predecessor_of(head).is_some() {
-            self.set_status(head, Status::AwaitsPredecessor);
+        if self.state.outgoing_for(head).is_some() {
+            self.set_status(head, Status::AwaitsOutgoing);
             return true;
         }
 
@@ -135,7 +135,7 @@ impl Change<'_> {
     /// reservation can no longer be met. Returns whether it has done so.
     fn reset_stale_status(&mut self, head: &Request, changed: Option<&WorkerName>) -> bool {
         if head.is_over_quota()
-            || head.status == Status::AwaitsPredecessor
+            || head.status == Status::AwaitsOutgoing
             || !self.with_budget(|state, budget| state.can_be_met(head, changed, budget))
         {
             // If the head is now the first of its shape, this change schedules it again, and it can
@@ -188,20 +188,29 @@ impl Change<'_> {
         Request { turn: self.revision, turn_clock: self.state.clock.now, ..request }
     }
 
+    /// Grants a request in its turn.
     pub(super) fn grant(&mut self, head: &Arc<Request>, places: Vec<Place>) {
-        let to = Grantee {
-            order_key: self.state.queue.restart_order(head),
-            open_vacancies: self.state.open_vacancies(head, &places),
-            ..self.grantee_of(head)
-        };
-        self.grant_to(&to, head, places);
-        self.end_yielded_vacancies(&to.open_vacancies);
+        let to =
+            Grantee { order_key: self.state.queue.restart_order(head), ..self.grantee_of(head) };
+        let entitlement = Entitlement::Turn(self.state.open_vacancies(head, &places));
+        self.grant_to(&to, head, places, entitlement);
     }
 
-    pub(super) fn grant_to(&mut self, to: &Grantee, request: &Arc<Request>, places: Vec<Place>) {
+    /// Grants a request the places that were kept for it.
+    pub(super) fn grant_kept(&mut self, request: &Arc<Request>, places: Vec<Place>) {
+        self.grant_to(&self.grantee_of(request), request, places, Entitlement::Kept);
+    }
+
+    fn grant_to(
+        &mut self,
+        to: &Grantee,
+        request: &Arc<Request>,
+        places: Vec<Place>,
+        entitlement: Entitlement,
+    ) {
         self.dequeue(request, Departure::Granted);
         self.use_up_turns(request, &places);
-        self.commit(Decision::from_places(places), &request.claims, to);
+        self.commit(Decision::from_places(places, entitlement), &request.claims, to);
     }
 
     pub(super) fn grantee_of(&self, request: &Request) -> Grantee {
@@ -212,8 +221,6 @@ impl Change<'_> {
             options: request.options(),
             confirm_within: request.confirm_within,
             waited: Millis(self.at.0.saturating_sub(request.requested_at.0)),
-            fills_vacancies: false,
-            open_vacancies: Vec::new(),
         }
     }
 

@@ -13,7 +13,8 @@ use crate::command::refusal::Refusal;
 use crate::limits::{LINES_MAX, PLACEMENT_CANDIDATES_MAX};
 use crate::placement::budget::Budget;
 use crate::placement::candidates::Order;
-use crate::placement::queue_search::{Clearance, QueueSearch};
+use crate::placement::claimant::QueueSearch;
+use crate::placement::queue_search::Clearance;
 use crate::placement::worker_copies::{Names, candidates_for};
 use crate::rules::change::Change;
 use crate::state::State;
@@ -66,7 +67,7 @@ impl State {
         };
         let idle = idle.iter().filter(|held| !held.overdue && (!may_stop || is_allowed(held)));
         let idle = idle.collect_vec();
-        let waits_for_owner = head.is_over_quota() || head.status == Status::AwaitsPredecessor;
+        let waits_for_owner = head.is_over_quota() || head.status == Status::AwaitsOutgoing;
         if idle.is_empty() || head.has_hard_reservation() || waits_for_owner {
             return None;
         }

@@ -24,7 +24,8 @@ use crate::limits::{
 };
 use crate::placement::budget::{Budget, LOOKUP_STEPS};
 use crate::placement::candidates::Order;
-use crate::placement::queue_search::{QueueSearch, could_serve};
+use crate::placement::claimant::QueueSearch;
+use crate::placement::queue_search::could_serve;
 use crate::placement::worker_copies::{candidates_for, usable_gpus};
 use crate::rules::change::Change;
 use crate::state::State;
@@ -33,9 +34,8 @@ use crate::state::queue::{NamedWorker, ResourceKind, named_workers};
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::Allocation;
 use crate::values::claim::{Claim, Ports};
-use crate::values::names::{InstanceName, WorkerName};
+use crate::values::names::WorkerName;
 use crate::values::place::Place;
-use crate::values::quota::Usage;
 use crate::values::request::{OrderKey, Request, Reservation, Standing, Status};
 
 impl Worker {
@@ -158,42 +158,6 @@ impl State {
         let count = |place: &Place| self.queue.reserved_workers.get(&place.worker).copied();
         places.iter().all(|place| count(place).unwrap_or(0) < RESERVATIONS_MAX)
     }
-
-    /// The indexes of the reserved GPUs of a worker, each with the slot of its vacancy, and then
-    /// with its claims in the order of the queue. A GPU can appear several times.
-    pub fn reserved_gpus<'a>(
-        &'a self,
-        worker: &'a WorkerName,
-    ) -> impl Iterator<Item = (u32, &'a InstanceName)> {
-        let heads = self.queue.reserved_on.values(worker.clone());
-        let places = heads.flat_map(|head| self.queue.get(head.arrived).reserved_on(worker));
-        let for_heads = places.map(|(claim, place)| (&claim.name, &place.gpus[..]));
-        let vacancies = self.vacancies_on(worker);
-        let for_restarts = vacancies.map(|vacancy| (vacancy.slot(), &vacancy.ended.gpus[..]));
-        for_restarts
-            .chain(for_heads)
-            .flat_map(|(name, gpus)| gpus.iter().map(move |gpu| (gpu.index, name)))
-    }
-
-    /// The resources that are free, but reserved. A GPU counts if it is idle. Takes
-    /// O(reservations).
-    pub fn idle_reserved(&self) -> Usage {
-        let mut idle = Usage::default();
-        for worker in self.queue.reserved_workers.keys().filter_map(|name| self.worker(name)) {
-            let mut rest = Worker::clone(worker);
-            for head in self.queue.reserved_on.values(worker.name.clone()) {
-                let places = self.queue.get(head.arrived).reserved_on(&worker.name);
-                for (claim, place) in places {
-                    rest.withhold(claim, place);
-                }
-            }
-            let free_bytes = |w: &Worker| w.gpus.iter().map(|gpu| gpu.free_bytes()).sum::<u64>();
-            idle.gpus += worker.idle_gpus() - rest.idle_gpus();
-            idle.gpu_memory_bytes += free_bytes(worker) - free_bytes(&rest);
-            idle.ports += worker.free_ports() - rest.free_ports();
-        }
-        idle
-    }
 }
 
 impl Change<'_> {
@@ -201,7 +165,7 @@ impl Change<'_> {
     /// better place.
     pub(super) fn reserve(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) {
         let found = self.with_budget(|state, budget| find(state, head, changed, budget));
-        let Some((places, own_rivals)) = found else { return };
+        let Some((places, own_competitors)) = found else { return };
         if self.continue_turn_before(head, &places) {
             return;
         }
@@ -215,8 +179,8 @@ impl Change<'_> {
 
         let reservation = Reservation { places, is_hard: false };
         self.set_status(head, Status::Reserved(Arc::new(reservation)));
-        for rival in own_rivals.iter() {
-            self.set_status(rival, Status::Waiting);
+        for competitor in own_competitors.iter() {
+            self.set_status(competitor, Status::Waiting);
         }
         self.displace_lower_priorities(head);
     }
@@ -305,7 +269,7 @@ fn find(
     // search. If hundreds of equal heads were passed over, only the first one searches.
     if !has_reservation && head.wants_gpus() {
         let mut earlier = waiting_before(state, head, named_workers(&head.claims));
-        if earlier.any(|other| is_equal_rival(other, head)) {
+        if earlier.any(|other| is_equal_competitor(other, head)) {
             return None;
         }
     }
@@ -320,8 +284,9 @@ fn find(
     let is_allowed = (is_first || state.is_within_worker_limit(new.count()))
         && state.has_room_for_reservation(&places);
     let later = own.into_iter().filter(|other| other.order_key() > order_key);
-    let rivals = later.filter(|other| state.can_use(other, &places, budget)).cloned().collect();
-    is_allowed.then_some((places, rivals))
+    let competitors =
+        later.filter(|other| state.can_use(other, &places, budget)).cloned().collect();
+    is_allowed.then_some((places, competitors))
 }
 
 /// Chooses the places to reserve. The first of these choices that exists wins:
@@ -382,7 +347,7 @@ fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mu
     let named = places.iter().map(|place| Some(place.worker.clone())).chain([None]);
     head.wants_gpus()
         && waiting_before(state, head, named).any(|other| {
-            is_equal_rival(other, head) || has_yet_to_reserve(state, other, places, budget)
+            is_equal_competitor(other, head) || has_yet_to_reserve(state, other, places, budget)
         })
 }
 
@@ -403,7 +368,7 @@ fn waiting_before<'a>(
         .filter(|other| other.priority == head.priority && other.status == Status::Waiting)
 }
 
-fn is_equal_rival(request: &Request, head: &Request) -> bool {
+fn is_equal_competitor(request: &Request, head: &Request) -> bool {
     request.owner != head.owner && request.has_same_needs(head)
 }
 

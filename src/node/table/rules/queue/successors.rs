@@ -44,8 +44,8 @@ use crate::command::refusal::Refusal;
 use crate::levels::GUARDS_LEVEL;
 use crate::limits::PLACEHOLDER_TURN_MS;
 use crate::placement::budget::Budget;
+use crate::placement::claimant::QueueSearch;
 use crate::placement::decision::Grantee;
-use crate::placement::queue_search::QueueSearch;
 use crate::rules::change::Change;
 use crate::state::State;
 use crate::state::quotas::most_lasting;
@@ -101,7 +101,7 @@ impl Change<'_> {
 
         let request = self.state.request(&succession.claim.name).expect("it is queued").clone();
         let reservation = Reservation { places, is_hard: true };
-        let guarantee = Guarantee { predecessor: old.name().clone(), reservation };
+        let guarantee = Guarantee { replaces: old.name().clone(), reservation };
         let status = Status::Guaranteed(Arc::new(guarantee));
         Ok(Outcome::Waiting(self.change_head(Request { status, ..Request::clone(&request) })))
     }
@@ -130,7 +130,7 @@ impl Change<'_> {
     }
 
     /// Withdraws a waiting request of the same caller. The successor can then use whatever that
-    /// request has reserved.
+    /// request has reserved, and the vacancy of its slot.
     fn take_position_of(&mut self, name: &InstanceName, to: &mut Grantee) {
         let is_own = |request: &&Arc<Request>| request.requested_by == to.by;
         let Some(request) = self.state.request(name).filter(is_own).cloned() else { return };
@@ -138,6 +138,12 @@ impl Change<'_> {
         let is_ordinary_head = self.state.queue.is_head(&request) && request.guarantee().is_none();
         if is_ordinary_head && !request.preemptible && request.priority == to.options.priority {
             to.order_key = request.order_key();
+        }
+        if self.state.feature_level >= GUARDS_LEVEL {
+            for slot in self.state.vacancies_for(&request).map(|own| own.key()).collect::<Vec<_>>()
+            {
+                self.forfeit_vacancy(&slot);
+            }
         }
         self.dequeue(&request, Departure::Stopped { reason: "superseded".into() });
     }
@@ -190,27 +196,25 @@ impl Change<'_> {
         self.state.queue.scans.schedule_head(head.order_key());
     }
 
-    /// Grants a successor whose predecessor has ended, or ends a guarantee that cannot be kept.
+    /// Grants a successor whose old server has ended, or ends a guarantee that cannot be kept.
     pub(super) fn serve_successor(&mut self, head: &Arc<Request>) {
-        let predecessor = self.state.predecessor_of_successor(head).cloned();
+        let replaced = self.state.server_replaced_by(head).cloned();
         let fit = |state: &State, budget: &mut _| {
             QueueSearch::of(state, head).fit_in_reservation(&head.places()[0], budget)
         };
 
-        if predecessor.is_none()
+        if replaced.is_none()
             && let Some(places) = self.with_budget(fit)
         {
-            let to = Grantee { fills_vacancies: true, ..self.grantee_of(head) };
-            return self.grant_to(&to, head, places);
+            return self.grant_kept(head, places);
         }
 
         let will_fit = |state: &State, budget: &mut _| {
-            let mut later =
-                predecessor.as_ref().map_or(state.clone(), |old| state.after_end_of(old));
+            let mut later = replaced.as_ref().map_or(state.clone(), |old| state.after_end_of(old));
             later.change_worker(&head.places()[0].worker, |worker| worker.free_closing_ports());
             fit(&later, budget).is_some()
         };
-        if predecessor.as_ref().is_some_and(|old| old.overdue) || !self.with_budget(will_fit) {
+        if replaced.as_ref().is_some_and(|old| old.overdue) || !self.with_budget(will_fit) {
             self.set_status(head, Status::Waiting);
         }
     }

@@ -23,7 +23,7 @@
 //! - A request gets the vacancy of its slot like a claim that arrives then (`rules/restarts.rs`),
 //!   even if it is not the head of its line. If it needs more, it competes for the rest in its
 //!   turn, and its own vacancies count as free in each of its searches.
-//! - A head neither preempts nor reserves while its *predecessor* ends: the allocation that will
+//! - A head neither preempts nor reserves while its slot has an *outgoing* allocation, which will
 //!   leave that vacancy. Otherwise each step of a rollout would preempt a job for nothing.
 //!
 //! `tests/scripts/queue_slots` runs these cases.
@@ -33,10 +33,11 @@ use std::sync::Arc;
 
 use crate::command::outcome::Event;
 use crate::command::refusal::Refusal;
-use crate::placement::decision::Grantee;
-use crate::placement::queue_search::{OpenVacancies, QueueSearch};
+use crate::placement::budget::Budget;
+use crate::placement::claimant::{Access, Claimant, QueueSearch};
 use crate::rules::change::Change;
 use crate::state::State;
+use crate::state::kept_places::KeptPlace;
 use crate::state::queue::scans::Scan;
 use crate::values::allocation::Allocation;
 use crate::values::claim::Claim;
@@ -48,12 +49,12 @@ use crate::values::vacancy::Vacancy;
 
 impl State {
     /// Finds an allocation that is about to end, and to leave a vacancy for the request.
-    pub(super) fn predecessor_of(&self, request: &Request) -> Option<&Arc<Allocation>> {
+    pub(super) fn outgoing_for(&self, request: &Request) -> Option<&Arc<Allocation>> {
         if request.preemptible {
             return None;
         }
         if request.guarantee().is_some() {
-            return self.predecessor_of_successor(request);
+            return self.server_replaced_by(request);
         }
         let outgoing = |slot: &InstanceName| self.outgoing(&(request.owner.clone(), slot.clone()));
         request.slots().filter_map(outgoing).find(|old| self.can_continue(request, old))
@@ -73,8 +74,13 @@ impl State {
 
         let workers: BTreeSet<_> = places.iter().map(|place| &place.worker).collect();
         let all = workers.into_iter().flat_map(|worker| self.vacancies_on(worker));
-        let open = OpenVacancies::OwnAndLater(request);
-        all.filter(|vacancy| open.includes(self, vacancy)).cloned().collect()
+        let claimant = Claimant::BlockedRestart(request);
+        let search = QueueSearch { claimant, ..QueueSearch::of(self, request) };
+        let is_open = |vacancy: &&Arc<Vacancy>| {
+            let access = search.access_to(KeptPlace::Vacancy(vacancy), &mut Budget::default());
+            matches!(access, Access::Own | Access::Yielded)
+        };
+        all.filter(is_open).cloned().collect()
     }
 }
 
@@ -94,15 +100,15 @@ impl Change<'_> {
         if let (Some(caller), Some(request)) = (self.caller, self.state.queue.for_slot(slot))
             && !self.state.is_accessible(caller, request.name())
         {
-            let rival = request.owner.qualify(request.name());
-            let what = format!("cannot use slot {slot}, because {rival} waits for it");
+            let waiting = request.owner.qualify(request.name());
+            let what = format!("cannot use slot {slot}, because {waiting} waits for it");
             return Err(Refusal::no_access(caller.name.clone(), what));
         }
         Ok(())
     }
 
     /// Removes the requests whose slots the command has filled, and schedules those whose
-    /// predecessors it may have changed.
+    /// outgoing allocations it may have changed.
     pub(crate) fn review_awaited_slots(&mut self) {
         for at in 0..self.events.len() {
             let event = &self.events[at];
@@ -128,9 +134,8 @@ impl Change<'_> {
             return self.state.queue.scans.schedule_head(request.order_key());
         }
 
-        let to = Grantee { fills_vacancies: true, ..self.grantee_of(&request) };
-        if let Some(places) = self.find_restart(&request.claims, &to) {
-            self.grant_to(&to, &request, places);
+        if let Some(places) = self.find_restart(&request.claims, &self.grantee_of(&request)) {
+            self.grant_kept(&request, places);
         } else if self.state.queue.is_head(&request) {
             self.state.queue.scans.schedule_head(request.order_key());
         } else if self.state.vacancies_for(&request).next().is_some() {
@@ -161,20 +166,20 @@ impl Change<'_> {
         }
 
         self.state.refresh_free_index();
-        let mut fit = |open| {
+        let mut fit = |claimant| {
             self.with_budget(|state, budget| {
                 let order_key = state.queue.restart_order(request);
-                let search = QueueSearch { order_key, open, ..QueueSearch::of(state, request) };
+                let search = QueueSearch { order_key, claimant, ..QueueSearch::of(state, request) };
                 let on_own_worker = search.fit_on(&own_worker, budget);
                 on_own_worker.or_else(|| search.fit(Some(&own_worker), budget))
             })
         };
-        if let Some(places) = fit(OpenVacancies::Own(request)) {
+        if let Some(places) = fit(Claimant::Waiting(request)) {
             return Some(places);
         }
 
         // A gang that still gets the place of a draining member needs none of another slot.
-        let places = fit(OpenVacancies::OwnAndLater(request))?;
-        self.state.predecessor_of(request).is_none().then_some(places)
+        let places = fit(Claimant::BlockedRestart(request))?;
+        self.state.outgoing_for(request).is_none().then_some(places)
     }
 }
