@@ -58,6 +58,7 @@ pub fn plan(
         assessment,
         obstacles: Vec::new(),
         successor_lacks_place: false,
+        successor_lacks_quota: false,
     };
 
     // Until each replica has called, one of them may still want a server that looks surplus.
@@ -97,6 +98,7 @@ struct Planner<'a> {
     obstacles: Vec<Obstacle>,
     /// The last replacement in place was refused only because no place is free.
     successor_lacks_place: bool,
+    successor_lacks_quota: bool,
 }
 
 impl Planner<'_> {
@@ -353,11 +355,13 @@ impl Planner<'_> {
             match self.try_in_place(template, server) {
                 Ok(Some(draft)) => {
                     (self.memory.next_candidate, self.successor_lacks_place) = (0, false);
+                    self.successor_lacks_quota = false;
                     self.set_draft(draft);
                     return true;
                 }
                 Err(Refusal::NoPlaceForSuccessor { .. }) => self.successor_lacks_place = true,
                 Err(refusal @ Refusal::OverQuota(_)) => {
+                    self.successor_lacks_quota = true;
                     self.obstacles.push(Obstacle::refused(&refusal));
                 }
                 Ok(None) | Err(_) => {}
@@ -421,11 +425,13 @@ impl Planner<'_> {
     }
 
     /// Keeps a placeholder in the queue while a successor lacks a place, and no request for an
-    /// extra server competes for one.
+    /// extra server competes for one. A placeholder also keeps the quota for a larger version.
     fn update_placeholder(&mut self) {
         let waiting = &self.roster.waiting;
-        let is_needed = self.successor_lacks_place
+        let is_for_place = self.successor_lacks_place
             && (waiting.is_empty() || waiting.iter().any(|request| request.is_over_quota()));
+        let is_needed = is_for_place || self.successor_lacks_quota;
+        let is_useful = |request: &Arc<Request>| is_for_place || request.is_over_quota();
         let template = self.call.service.template.as_ref().filter(|_| is_needed);
         let slot = self.call.placeholder_slot();
         let wanted = template.map(|own| self.claim_avoiding(own, &slot, Avoid::UnprovenWorkers));
@@ -433,6 +439,7 @@ impl Planner<'_> {
         if let Some(request) = self.roster.placeholder.clone() {
             let is_current = |claim: &Claim| claim.exclusions == request.claims[0].exclusions;
             if wanted.as_ref().is_some_and(is_current)
+                && is_useful(&request)
                 && !self.memory.calls.is_outdated_request(&request)
             {
                 return;
@@ -443,7 +450,11 @@ impl Planner<'_> {
         // The claim is refused if the cluster has no such place. The progress already says so.
         if let Some(claim) = wanted.filter(|_| self.can_step()) {
             let kind = RequestKind::Placeholder { is_move: self.kind_of_replacement().is_move() };
-            let _ = self.try_step(|_, draft| draft.queue(claim, kind));
+            let (mut draft, name) = (self.draft.clone(), claim.name.clone());
+            if draft.queue(claim, kind).is_ok() && draft.state.request(&name).is_some_and(is_useful)
+            {
+                self.set_draft(draft);
+            }
         }
     }
 

@@ -39,6 +39,28 @@ fn request_that_servers_keep_out_of_the_quota_delays_no_other_service() {
 }
 
 #[test]
+fn larger_version_gets_its_quota_beside_jobs_of_its_owner() {
+    for_each_seed(|rng| {
+        let (old, new) = (rng.random_range(1..=2), rng.random_range(3..=4));
+        let mut world = with_workers(&[8]);
+        set_quota(&mut world, new);
+        deploy(&mut world, "llm", 1, "v1", world::claim(old, None), rng);
+        settle(&mut world, rng);
+        world.job_stream = Some(Job { owner: Some("ann"), runs_s: Some(30), ..Job::default() });
+        wait(&mut world, rng.random_range(1..40));
+
+        deploy(&mut world, "llm", 1, "v2", world::claim(new, None), rng);
+        if world.replicas["llm"].call.service.budget.max_unavailable > 0 {
+            wait_until(&mut world, 120, World::is_complete);
+        } else {
+            // The quota has no room for an extra server, so the jobs continue.
+            wait(&mut world, 120);
+            wait_until(&mut world, 5, |world| gpus_of_ann(world) == new);
+        }
+    });
+}
+
+#[test]
 fn servers_that_share_gpus_are_drained_at_an_exact_quota() {
     for_each_seed(|rng| {
         let claim = world::claim(rng.random_range(1..=2), Some(*[7, 11].choose(rng).unwrap()));

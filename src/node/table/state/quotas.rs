@@ -16,6 +16,7 @@ use portwarden_identity::is_user_name;
 use portwarden_planted::{self as planted, Bug};
 
 use super::State;
+use crate::levels::GUARDS_LEVEL;
 use crate::limits::GPU_KINDS_MAX;
 use crate::values::allocation::{Allocation, HeldGpu};
 use crate::values::claim::{Claim, GpuChoice};
@@ -212,8 +213,8 @@ impl State {
     /// The amount that the grant of a head adds to its owner's usage. A successor gets back the
     /// amount of its old server, or of the vacancy that this has left.
     pub(super) fn further_need(&self, head: &Request, limit: Limit) -> u64 {
-        if head.is_placeholder() || head.is_over_quota() {
-            return self.quota_to_keep(head, limit);
+        if head.is_placeholder() && self.feature_level >= GUARDS_LEVEL {
+            return self.growth(head, limit);
         }
         let need = self.need(&head.claims, limit);
         let Some(guarantee) = head.guarantee() else { return need };

@@ -6,13 +6,13 @@
 //! ann has a quota of 6 GPUs, a server on 4, and a job on 1. Each of these requests must wait:
 //!
 //! ```text
-//! request                           it keeps from her later requests
-//! 2 GPUs                            2, because it starts when the job has ended
-//! 4 GPUs                            nothing
-//! 6 GPUs, the server's new version  2, because it can then replace the server
+//! request                       it keeps from her later requests
+//! 2 GPUs                        2, because it starts when the job has ended
+//! 4 GPUs                        nothing
+//! a placeholder for 6 GPUs      2, because its successor can then replace the server
 //! ```
 //!
-//! `tests/scripts/quota_of_servers` runs these cases.
+//! `tests/scripts/quota_of_servers` runs such cases.
 
 use imbl::OrdMap;
 
@@ -27,7 +27,7 @@ use crate::values::claim::single_share;
 use crate::values::names::WorkerName;
 use crate::values::owner::Owner;
 use crate::values::quota::{Limit, Usage};
-use crate::values::request::Request;
+use crate::values::request::{Request, Status};
 use crate::values::worker_spec::GpuShare;
 
 /// The usage of each owner's servers of `Reconcile`, and of their vacancies. A clone is O(1).
@@ -70,32 +70,34 @@ impl Allocation {
 }
 
 impl State {
-    /// Whether the owner's servers leave this head too little quota for any use of it.
-    pub(crate) fn is_blocked_by_servers(&self, head: &Request) -> bool {
-        let quota = self.quota_of(&head.owner);
-        let mut limits = Limit::ALL.into_iter().filter(|limit| quota.of(*limit).is_some());
-        self.feature_level >= GUARDS_LEVEL
-            && limits.all(|limit| self.quota_to_keep(head, limit) == 0)
+    /// The status of a head that exceeds this limit of its quota now.
+    pub(crate) fn status_over(&self, head: &Request, limit: Limit) -> Status {
+        if self.feature_level >= GUARDS_LEVEL && !self.fits_beside_servers(head) {
+            return Status::BlockedByServers;
+        }
+        Status::OverQuota(Some(limit))
     }
 
-    /// The amount that later requests must leave for a placeholder, or a head that is over quota.
-    pub(super) fn quota_to_keep(&self, head: &Request, limit: Limit) -> u64 {
-        let need = |limit| self.need(&head.claims, limit);
-        if self.feature_level < GUARDS_LEVEL
-            || !head.is_placeholder() && self.fits_beside_servers(head, need)
-        {
-            return need(limit);
-        }
+    /// The limit that a placeholder's successor would exceed now, because it is a larger version.
+    pub(crate) fn limit_of_growth(&self, placeholder: &Request) -> Option<Limit> {
+        let (quota, usage) = (self.quota_of(&placeholder.owner), self.usage_of(&placeholder.owner));
+        let is_exceeded = |limit: &Limit| {
+            let left = quota.of(*limit).map(|most| most.saturating_sub(usage.of(*limit)));
+            left.is_some_and(|left| self.growth(placeholder, *limit) > left)
+        };
+        Limit::ALL.into_iter().find(is_exceeded).filter(|_| self.feature_level >= GUARDS_LEVEL)
+    }
 
-        let Some(old) = self.server_of_other_version(head) else { return 0 };
+    /// The amount that a placeholder's successor needs beyond that of the server it replaces.
+    pub(super) fn growth(&self, placeholder: &Request, limit: Limit) -> u64 {
+        let Some(old) = self.server_of_other_version(placeholder) else { return 0 };
         let mut returned = Usage::default();
         returned.count(old, true);
-        let growth = |limit| need(limit).saturating_sub(returned.of(limit));
-        if self.fits_beside_servers(head, growth) { growth(limit) } else { 0 }
+        self.need(&placeholder.claims, limit).saturating_sub(returned.of(limit))
     }
 
-    /// Whether the quota would have these amounts left once the owner's jobs have ended.
-    fn fits_beside_servers(&self, head: &Request, amount: impl Fn(Limit) -> u64) -> bool {
+    /// Whether the quota would have room for the head once the owner's jobs have ended.
+    fn fits_beside_servers(&self, head: &Request) -> bool {
         // The grant of the head frees the quota of the earlier servers of its slots.
         let mut servers = self.indexes.server_usage.clone();
         let kept = head.slots().flat_map(|slot| self.places_kept_for(slot));
@@ -107,9 +109,9 @@ impl State {
         let quota = self.quota_of(&head.owner);
         let usage = servers.sums.get(&head.owner).copied().unwrap_or_default();
         Limit::ALL.into_iter().all(|limit| {
-            let left =
-                quota.of(limit).map_or(u64::MAX, |most| most.saturating_sub(usage.of(limit)));
-            amount(limit) <= left || limit == Limit::Gpus && self.could_join_servers(head)
+            let Some(allowed) = quota.of(limit) else { return true };
+            self.further_need(head, limit) <= allowed.saturating_sub(usage.of(limit))
+                || limit == Limit::Gpus && self.could_join_servers(head)
         })
     }
 

@@ -91,6 +91,10 @@ impl Change<'_> {
         }
 
         if head.is_placeholder() {
+            if let Some(limit) = self.state.limit_of_growth(head) {
+                self.set_status(head, self.state.status_over(head, limit));
+                return true;
+            }
             if self.state.is_behind_other_placeholder(head) {
                 self.set_status(head, Status::Waiting);
                 return true;
@@ -107,13 +111,10 @@ impl Change<'_> {
             let fit = |state: &State, budget: &mut _| {
                 QueueSearch::of(&state.without_vacancies_for(head), head).fit_at_quota(budget)
             };
-            let limit = (!excess.is_beyond_quota()).then_some(excess.limit);
             match self.with_budget(fit) {
                 Some(places) => self.grant(head, places),
-                None if limit.is_some() && self.state.is_blocked_by_servers(head) => {
-                    self.set_status(head, Status::BlockedByServers);
-                }
-                None => self.set_status(head, Status::OverQuota(limit)),
+                None if excess.is_beyond_quota() => self.set_status(head, Status::OverQuota(None)),
+                None => self.set_status(head, self.state.status_over(head, excess.limit)),
             }
             return true;
         }

@@ -29,9 +29,9 @@
 //! If jobs take each freed GPU at once, `Replace` never finds a free place. The successor can then
 //! take over the position of a waiting request. That is normally the request for an extra server.
 //! If the quota or the budget allows none, it is a *placeholder*: a request that gets its turn like
-//! any other, but only reserves its place. It is never granted, so it needs no quota. Instead, only
-//! one placeholder of an owner has its turn at a time, and it leaves the queue if no successor
-//! takes its free place within two minutes.
+//! any other, but only reserves its place. It is never granted, so it needs quota only for the
+//! growth of a new version. Instead, only one placeholder of an owner has its turn at a time, and
+//! it leaves the queue if no successor takes its free place within two minutes.
 //!
 //! `tests/scripts/successors` runs these cases.
 
@@ -170,30 +170,39 @@ impl Change<'_> {
         // The reservation stands in for a grant. So it is hard, and no limit on reservations
         // applies.
         let reservation = Reservation { places, is_hard: true };
-        self.set_status(head, Status::Reserved(Arc::new(reservation)));
+        let status = Status::Reserved(Arc::new(reservation));
+        if status != head.status {
+            let extensions = RequestExtensions { turn_ends: self.end_of_turn(), ..head.extensions };
+            self.change_head(Request { status, extensions, ..Request::clone(head) });
+        }
         true
     }
 
     /// Starts the time for which a placeholder keeps its free place, or ends it. The owner can renew
     /// the lease of the placeholder, so that is no limit.
     fn limit_turn(&mut self, head: &Arc<Request>) {
-        let now = self.state.clock.now;
         match head.extensions.turn_ends {
-            None if self.state.feature_level >= GUARDS_LEVEL => {
-                self.set_turn_end(head, Some(Millis(now.0 + PLACEHOLDER_TURN_MS)));
-            }
-            Some(end) if end <= now => {
+            None => self.set_turn_end(head, self.end_of_turn()),
+            Some(end) if end <= self.state.clock.now => {
                 let reason = "no successor has taken its place".into();
                 self.dequeue(head, Departure::Stopped { reason });
             }
-            None | Some(_) => {}
+            Some(_) => {}
         }
     }
 
+    /// The end of a turn that begins now.
+    fn end_of_turn(&self) -> Option<Millis> {
+        let end = Millis(self.state.clock.now.0 + PLACEHOLDER_TURN_MS);
+        (self.state.feature_level >= GUARDS_LEVEL).then_some(end)
+    }
+
     fn set_turn_end(&mut self, head: &Request, turn_ends: Option<Millis>) {
-        let extensions = RequestExtensions { turn_ends, ..head.extensions };
-        let head = self.change_head(Request { extensions, ..head.clone() });
-        self.state.queue.scans.schedule_head(head.order_key());
+        if turn_ends != head.extensions.turn_ends {
+            let extensions = RequestExtensions { turn_ends, ..head.extensions };
+            let head = self.change_head(Request { extensions, ..head.clone() });
+            self.state.queue.scans.schedule_head(head.order_key());
+        }
     }
 
     /// Grants a successor whose old server has ended, or ends a guarantee that cannot be kept.
