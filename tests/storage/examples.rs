@@ -8,8 +8,8 @@ use portwarden_storage::write_snapshot;
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
     Actor, CertificateRecord, Claim, Command, GpuFilter, GpuLinks, Holder, Leader, LeaseId, Link,
-    Millis, Policy, Quota, RequestOptions, Revision, SERVICES_LEVEL, Sizing, State, Status, Token,
-    WorkerPatch, WorkerPhase, WorkerSpec,
+    Millis, Policy, Quota, RECONCILED_LABEL, ROLLOUTS_LEVEL, RequestOptions, Revision,
+    SERVICES_LEVEL, Sizing, State, Status, Token, WorkerPatch, WorkerPhase, WorkerSpec,
 };
 
 use crate::samples;
@@ -185,6 +185,7 @@ pub fn tables() -> Vec<(&'static str, State)> {
         ("table-horizon", with_horizon()),
         ("table-waiting-slot", with_waiting_slot()),
         ("table-successors", with_successors()),
+        ("table-fallback", with_fallback()),
     ]
 }
 
@@ -221,6 +222,23 @@ fn with_successors() -> State {
     ]);
     assert!(state.requests().next().unwrap().guarantee().is_some());
     assert!(state.allocation(&make::instance("api.a")).unwrap().is_exempt());
+    state
+}
+
+/// The second version of a service has only one of the GPUs of the first.
+fn with_fallback() -> State {
+    let version = |name, gpus| {
+        let labels = make::labels(&[(RECONCILED_LABEL, "web"), ("version", name)]);
+        [Claim { labels, ..server(name, "w").gpus_alone(gpus) }]
+    };
+    let state = state_after_rise(&[
+        Command::SetFeatureLevel { level: ROLLOUTS_LEVEL },
+        make::register("w", make::spec(&[], &[24, 24])),
+        make::allocate(&version("web.a", 2)),
+        make::release("web.a", Token(4)),
+        make::allocate(&version("web.b", 1)),
+    ]);
+    assert!(state.allocation(&make::instance("web.b")).unwrap().fallback().is_some());
     state
 }
 

@@ -32,7 +32,7 @@ pub(crate) struct Member {
     pub server: Server,
     /// The server is outdated, or its worker is draining.
     must_go: bool,
-    is_proven: bool,
+    pub is_proven: bool,
     is_available: bool,
     /// The server is not past its start, so it has never been available.
     was_never_available: bool,

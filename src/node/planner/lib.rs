@@ -47,7 +47,8 @@
 //! leader skips rules 2 and 4 for the first 20 s, because another replica may want more servers.
 //!
 //! 1. **Stop useless servers:** dead ones, those that are shutting down, outdated ones that still
-//!    start, and unreachable ones that the service no longer needs.
+//!    start, and unreachable ones that the service no longer needs. Give up the *fallback* of each
+//!    proven server: the place of its slot's previous version, which the table keeps for a rollback.
 //! 2. **Withdraw surplus requests, and stop surplus servers,** the least useful first. An active
 //!    server stops only if `count` others are available.
 //! 3. **Request missing servers.** Slots that have kept their places go first. A claim avoids the

@@ -48,7 +48,9 @@ fn check_step(state: &State, call: &Call, step: &Command) {
     let is_own = match (held, state.request(name)) {
         (Some(held), _) => belongs_to(call, &held.claim, &held.grant.by),
         (_, Some(request)) => belongs_to(call, &request.claims[0], &request.requested_by),
-        _ => false,
+        _ => {
+            servers(state, call).filter_map(|held| held.fallback()).any(|kept| kept.name() == name)
+        }
     };
     assert!(is_own, "service {service} stops {name}, which is not its own");
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_table::{
-    AllocationStatus, Claim, InstanceName, LeaseId, Refusal, Request, RequestKind, SERVICES_LEVEL,
-    State, limits,
+    AllocationStatus, Claim, InstanceName, LeaseId, ROLLOUTS_LEVEL, Refusal, Request, RequestKind,
+    SERVICES_LEVEL, State, limits,
 };
 
-use crate::assessment::Assessment;
+use crate::assessment::{Assessment, Member};
 use crate::draft::{Draft, Steps, Unwanted};
 use crate::evidence::Evidence;
 use crate::failed_starts::Avoid;
@@ -63,6 +63,7 @@ pub fn plan(
     // Until each replica has called, one of them may still want a server that looks surplus.
     let has_seen_all_replicas = planner.memory.calls.has_seen_all_replicas();
     planner.stop_useless();
+    planner.end_fallbacks();
     if has_seen_all_replicas {
         planner.withdraw_unwanted();
         planner.stop_surplus();
@@ -120,6 +121,20 @@ impl Planner<'_> {
         };
         for server in self.roster.servers.iter().filter(is_useless).cloned().collect_vec() {
             self.stop(&server);
+        }
+    }
+
+    /// Gives up the places that the table has kept for a rollback, once their new servers are
+    /// proven.
+    fn end_fallbacks(&mut self) {
+        let proven = self.assessment.members.iter().filter(|member| member.is_proven);
+        let servers = proven.map(|member| &member.server.held);
+        let wanted = servers.filter(|held| self.call.service.has_version(&held.claim));
+        for fallback in wanted.filter_map(|held| held.fallback()).cloned().collect_vec() {
+            if self.draft.state.allocation(fallback.name()).is_none() {
+                let reason = "its replacement is proven";
+                self.step(|_, draft| draft.stop(fallback.name(), fallback.token, reason, true));
+            }
         }
     }
 
@@ -348,11 +363,13 @@ impl Planner<'_> {
     }
 
     /// Keeps a placeholder in the queue while a successor lacks a place, and no request for an
-    /// extra server competes for one.
+    /// extra server competes for that place.
     fn update_placeholder(&mut self) {
         let waiting = &self.roster.waiting;
         let is_needed = self.successor_lacks_place
-            && (waiting.is_empty() || waiting.iter().any(|request| is_over_quota(request)));
+            && (waiting.is_empty()
+                || waiting.iter().any(|request| is_over_quota(request))
+                || self.may_need_old_place());
         let template = self.call.service.template.as_ref().filter(|_| is_needed);
         let slot = self.call.placeholder_slot();
         let wanted = template.map(|own| self.claim_avoiding(own, &slot, Avoid::UnprovenWorkers));
@@ -372,6 +389,18 @@ impl Planner<'_> {
             let kind = RequestKind::Placeholder { is_move: self.kind_of_replacement().is_move() };
             let _ = self.try_step(|_, draft| draft.queue(claim, kind));
         }
+    }
+
+    /// Whether the rollout may depend on a reservation behind an outdated server. The request for
+    /// an extra server gets none there, because that server cannot stop before its grant.
+    fn may_need_old_place(&self) -> bool {
+        let is_reserving = |request: &Arc<Request>| request.reservation().is_some();
+        self.draft.state.feature_level >= ROLLOUTS_LEVEL
+            && self.assessment.members.iter().any(|Member { server, .. }| {
+                !server.is_on_draining_worker() && self.memory.calls.is_outdated(&server.held.claim)
+            })
+            && (self.roster.placeholder.as_ref().is_some_and(is_reserving)
+                || !self.roster.waiting.iter().any(is_reserving))
     }
 
     fn kind_of_replacement(&self) -> RequestKind {

@@ -19,3 +19,7 @@ pub const SERVICES_LEVEL: u32 = 12;
 /// The level from which a late copy of a setting changes nothing, a restored cluster distrusts the
 /// credentials of clients, and a port conflict frees no GPU without evidence.
 pub const GUARDS_LEVEL: u32 = 13;
+
+/// The level from which a rollout keeps a fallback, no request waits for a server that does not
+/// stop for it, and a new gang may use its own vacancies.
+pub const ROLLOUTS_LEVEL: u32 = 13;

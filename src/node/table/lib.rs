@@ -110,7 +110,7 @@ pub use command::outcome::{Applied, Event, Events, Granted, Outcome};
 pub use command::properties::{Growth, Lane, Properties, Target};
 pub use command::refusal::{Denial, Refusal};
 pub use command::shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
-pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, GUARDS_LEVEL, SERVICES_LEVEL};
+pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, GUARDS_LEVEL, ROLLOUTS_LEVEL, SERVICES_LEVEL};
 pub use placement::explain::{Explanation, explain};
 pub use placement::gang::placement_order;
 pub use rules::apply::{EntryBudget, apply, settle};
@@ -152,6 +152,7 @@ pub use values::digest::Digest;
 pub use values::extensions::{
     AllocationExtensions, ClaimExtensions, QuotaExtensions, RequestExtensions, WorkerExtensions,
 };
+pub use values::fallback::Fallback;
 pub use values::gpu_filter::{GpuFilter, GpuKind};
 pub use values::gpu_links::{GpuLinks, Link};
 pub use values::guard::Guard;

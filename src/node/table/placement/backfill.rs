@@ -15,6 +15,12 @@
 //!
 //! `big` reserves `w3`, and other jobs keep using `w1` and `w2`. A job with a time limit of up to
 //! 19 hours may *backfill* the free GPUs of `w3`, because it ends before `train`.
+//!
+//! # Servers
+//!
+//! The age is only an estimate. A server of `Reconcile` is known to stay, however young it is, and
+//! any allocation with a slot stays whatever the head's priority is. The exception is the server
+//! that a placeholder will replace: it stops as soon as the rest of the place is free.
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -22,7 +28,9 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 
 use super::budget::Budget;
+use crate::levels::ROLLOUTS_LEVEL;
 use crate::state::State;
+use crate::state::servers::{RECONCILED_LABEL, is_same_service};
 use crate::state::worker::Worker;
 use crate::values::allocation::Allocation;
 use crate::values::claim::Claim;
@@ -69,15 +77,16 @@ impl State {
 
     /// Whether the holder is expected to end even without the minimum of the horizon.
     pub(crate) fn is_typical(&self, head: &Request, held: &Allocation) -> bool {
-        self.may_end_within(held, self.horizon(head).typical_age)
+        self.may_end_within(held, self.horizon(head).typical_age) || self.will_replace(head, held)
     }
 
     fn is_expected_to_end(&self, head: &Request, held: &Allocation) -> bool {
-        self.may_end_within(held, self.horizon(head).age())
+        self.may_end_within(held, self.horizon(head).age()) || self.will_replace(head, held)
     }
 
     fn may_end_within(&self, held: &Allocation, within: Millis) -> bool {
-        let is_young = self.clock.now.since(held.grant.clock) < within;
+        let stays = self.is_server(held) && held.claim.labels.get(RECONCILED_LABEL).is_some();
+        let is_young = self.clock.now.since(held.grant.clock) < within && !stays;
         let ends = self.remaining(held).is_some_and(|remaining| remaining <= within);
         !held.overdue
             && (is_young || ends || held.grant.preemptible || self.is_leaving_for_good(held))
@@ -85,8 +94,37 @@ impl State {
 
     /// Whether the head may reserve resources of this holder.
     pub(crate) fn may_wait_for(&self, head: &Request, held: &Allocation) -> bool {
-        let always = !self.has_horizon(head) || head.priority > held.priority.min(0);
-        !held.overdue && (always || self.is_expected_to_end(head, held))
+        let outranks = if self.is_server(held) {
+            held.is_leaving() && head.priority > held.priority
+        } else {
+            head.priority > held.priority.min(0)
+        };
+        !held.overdue
+            && (!self.has_horizon(head) || outranks || self.is_expected_to_end(head, held))
+    }
+
+    fn is_server(&self, held: &Allocation) -> bool {
+        self.feature_level >= ROLLOUTS_LEVEL && held.claim.slot.is_some()
+    }
+
+    /// Whether the head is a placeholder whose successor can get the place of this server. A
+    /// successor replaces one server, so only the first candidate on each worker counts.
+    pub(crate) fn will_replace(&self, head: &Request, held: &Allocation) -> bool {
+        let wanted = &head.claims[0];
+        let is_candidate = |server: &Allocation| {
+            server.grant.by == head.requested_by
+                && is_same_service(wanted, &server.claim)
+                && server.claim.labels != wanted.labels
+                && server.stop.is_none()
+        };
+        if !head.is_placeholder() || !self.is_server(held) || !is_candidate(held) {
+            return false;
+        }
+
+        let names = self.worker(&held.worker).into_iter().flat_map(|on| on.allocations.keys());
+        let first =
+            names.filter_map(|name| self.allocation(name)).find(|other| is_candidate(other));
+        first.is_some_and(|first| first.name() == held.name())
     }
 
     /// The holders that keep the head from its reserved places after all others have ended. A
@@ -162,7 +200,7 @@ impl State {
             return Millis(0);
         }
         let counts = |held: &Allocation| {
-            !held.grant.backfilled && !held.grant.preemptible && !held.is_leaving()
+            !held.has_borrowed_place() && !held.is_leaving() && !self.will_replace(head, held)
         };
         let window =
             |held| self.remaining(held).unwrap_or(UNKNOWN_REMAINING).min(self.horizon(head).age());

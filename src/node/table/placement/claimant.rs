@@ -27,6 +27,7 @@ use super::backfill::EXAMINE_HOLDER_STEPS;
 use super::budget::{Budget, COPY_STEPS, LOOKUP_STEPS, PORT_STEPS, holding_steps};
 use crate::state::State;
 use crate::state::kept_places::{KeptPlace, Part};
+use crate::state::servers::is_same_service;
 use crate::state::worker::Worker;
 use crate::values::claim::Claim;
 use crate::values::counted_resources::Counted;
@@ -42,14 +43,14 @@ pub(crate) struct QueueSearch<'a> {
     pub owner: &'a Owner,
     /// The position among reservations.
     pub order_key: OrderKey,
-    /// The position among vacancies.
+    /// The position among vacancies and fallbacks.
     pub rank: Rank,
     /// The time limit, with which the claims may backfill.
     pub time: Option<Millis>,
     pub claimant: Claimant<'a>,
 }
 
-/// A claimant may take the vacancies of lower ranks.
+/// A claimant may take the vacancies and fallbacks of lower ranks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rank {
     /// It outranks no vacancy, because the restart would have to wait for its end.
@@ -82,7 +83,7 @@ pub(crate) enum Access {
     Yielded,
     /// The claimant goes first, and takes the place away.
     Outranks,
-    /// The claimant will be gone when the place is needed.
+    /// The claimant will end, or be preempted, when the place is needed.
     Borrows,
     Denied,
 }
@@ -116,6 +117,20 @@ impl<'a> QueueSearch<'a> {
                 _ if self.rank > Rank::Priority(vacancy.ended.priority) => Access::Outranks,
                 _ => Access::Denied,
             },
+            KeptPlace::Fallback(server, _) => {
+                let is_of_service = |claim: &Arc<Claim>| is_same_service(claim, &server.claim);
+                if *self.owner == server.owner && self.claims.iter().any(is_of_service) {
+                    Access::Own
+                } else if self.rank == Rank::Preemptible {
+                    Access::Borrows
+                } else if self.rank > Rank::Priority(server.priority)
+                    || self.order_key <= OrderKey::first_of(server.priority)
+                {
+                    Access::Outranks
+                } else {
+                    Access::Denied
+                }
+            }
             KeptPlace::Reservation(head) => {
                 if self.order_key <= head.order_key() || self.is_ignored_by_planted_bug(head) {
                     Access::Outranks
@@ -278,11 +293,13 @@ impl<'a> QueueSearch<'a> {
 }
 
 /// Counts the steps to withhold a kept place. Only reservations can make a search fail, because an
-/// owner can leave any number of vacancies.
+/// owner can leave any number of the others.
 fn count_withholding(kept: KeptPlace<'_>, worker: &WorkerName, budget: &mut Budget) {
     for Part { ports, gpus, .. } in kept.parts_on(worker) {
         match kept {
-            KeptPlace::Vacancy(_) => budget.add_overhead(holding_steps(ports, gpus)),
+            KeptPlace::Vacancy(_) | KeptPlace::Fallback(..) => {
+                budget.add_overhead(holding_steps(ports, gpus))
+            }
             KeptPlace::Reservation(_) => budget.spend(COPY_STEPS + ports.len() as u64),
         }
     }

@@ -138,6 +138,7 @@ pub(crate) fn decide(
 fn is_unobstructed(state: &State) -> bool {
     state.queue.is_empty()
         && state.vacancies.is_empty()
+        && state.indexes.fallbacks.is_empty()
         && state.indexes.contested_addresses.is_empty()
 }
 
@@ -152,9 +153,7 @@ fn avoid_obstacles(
         let name = claim.name.clone();
         Some(match search.obstacles_on(worker, claim, budget).next()? {
             KeptPlace::Reservation(head) => Refusal::Reserved { name, request: head.clone() },
-            KeptPlace::Vacancy(vacancy) => {
-                Refusal::ReservedForRestart { name, vacancy: vacancy.clone() }
-            }
+            for_slot => Refusal::ReservedForRestart { name, vacancy: for_slot.to_vacancy()? },
         })
     });
     let refusal = refusal.or_else(|| refusal_for_shared_ports(search, &plan));

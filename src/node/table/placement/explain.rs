@@ -17,7 +17,6 @@ use crate::limits::{
     EXPLAINED_WORKERS_MAX, GPU_KINDS_MAX, PLACEMENT_CANDIDATES_MAX, PLACEMENT_PORTS_MAX,
 };
 use crate::state::State;
-use crate::state::kept_places::KeptPlace;
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::Allocation;
 use crate::values::claim::{Claim, GpuChoice, GpuRequest, Placement, Policy};
@@ -100,13 +99,13 @@ fn verdicts(state: &State, claim: &Claim, spread: Option<&Spread>) -> (u64, Vec<
     let check = |worker: &Worker| {
         let fit = |on: &Worker| fits(on, claim, &mut Budget::default()).map(drop);
         let budget = &mut Budget::default();
-        let kept_for =
-            search.obstacles_on(&worker.name, claim, budget).next().map(|kept| match kept {
-                KeptPlace::Reservation(head) => {
-                    format!("{}, which waits in the queue", head.owner.qualify(head.name()))
-                }
-                KeptPlace::Vacancy(vacancy) => vacancy.to_string(),
-            });
+        let kept = search.obstacles_on(&worker.name, claim, budget).next();
+        let kept_for = kept.and_then(|kept| match kept.head() {
+            Some(head) => {
+                Some(format!("{}, which waits in the queue", head.owner.qualify(head.name())))
+            }
+            None => Some(kept.to_vacancy()?.to_string()),
+        });
         let obstacle = kept_for.map(|whom| format!("is reserved for {whom}")).or_else(|| {
             let other = &state.rivals_of(&worker.name).first().copied()?.worker;
             Some(format!("lacks ports that worker {other} has at the same address"))

@@ -16,12 +16,12 @@ use crate::values::counted_resources::Counted;
 use crate::values::place::Place;
 use crate::values::quota::Limit;
 use crate::values::request::OrderKey;
-use crate::values::vacancy::Vacancy;
+use crate::values::vacancy::{Vacancy, covers};
 
 impl QueueSearch<'_> {
-    /// Finds a place for each claim within its vacancy. `own` has the vacancies in the order of the
-    /// claims, and the table must be without them.
-    pub(crate) fn fit_in_vacancies(
+    /// Finds a place for each claim within its vacancy, or for a single one within its fallback.
+    /// `own` has the vacancies in the order of the claims, and the table must be without them.
+    pub(crate) fn fit_as_restart(
         self,
         own: &[Arc<Vacancy>],
         budget: &mut Budget,
@@ -29,6 +29,19 @@ impl QueueSearch<'_> {
         if self.exceeds_quota(own) {
             return None;
         }
+        self.fit_in_vacancies(own, budget).or_else(|| self.fit_in_fallback(own, budget))
+    }
+
+    fn fit_in_fallback(self, own: &[Arc<Vacancy>], budget: &mut Budget) -> Option<Vec<Place>> {
+        let ([claim], [vacancy]) = (self.claims, own) else { return None };
+        let fallback = vacancy.ended.fallback()?;
+        // The place was kept at the priority of the server, and a lower one does not lose it.
+        let search = QueueSearch { rank: Rank::Priority(vacancy.ended.priority), ..self };
+        let places = search.fit_in_reservation(&fallback.place, budget)?;
+        covers((&fallback.claim, &fallback.place.gpus), (claim, &places[0].gpus)).then_some(places)
+    }
+
+    fn fit_in_vacancies(self, own: &[Arc<Vacancy>], budget: &mut Budget) -> Option<Vec<Place>> {
         let distinct = self.claims.iter().zip(own).filter(|(claim, _)| claim.distinct_worker);
         let workers = distinct.map(|(_, vacancy)| &vacancy.ended.worker);
         if workers.sorted().tuple_windows().any(|(one, next)| one == next) {

@@ -21,6 +21,7 @@
 //! - The token limits the command to the place of that allocation. A late copy cannot end the place
 //!   of a successor.
 //! - A stop for good of a waiting request ends the places that its owner has for its slots.
+//! - A stop for good of a server that a rollout has replaced ends the fallback in its place.
 //! - An ended allocation is in no list, so an operator has no token. Callers who may force a
 //!   release can omit it, and can name the slot instead of the allocation.
 //!
@@ -63,7 +64,9 @@ impl Change<'_> {
         reason: &str,
         kind: StopKind,
     ) -> Result<Outcome, Refusal> {
-        if self.end_vacancies_named(name, given(token))? {
+        if self.end_vacancies_named(name, given(token))?
+            || self.end_fallbacks_named(name, given(token))
+        {
             return Ok(Outcome::VacancyEnded);
         }
         self.rule_out_restart(name, token);
@@ -151,6 +154,35 @@ impl Change<'_> {
             return Err(Refusal::no_access(self.by().unwrap_or_default(), what));
         }
         Ok(self.give_up(allowed))
+    }
+
+    /// Ends the fallbacks in the place of a server that has ended. Returns false if there is none
+    /// that the caller may end.
+    fn end_fallbacks_named(&mut self, name: &InstanceName, token: Option<Token>) -> bool {
+        let state = &*self.state;
+        if state.allocation(name).is_some() || state.request(name).is_some() {
+            return false;
+        }
+
+        let mut found = Vec::new();
+        for carrier in state.indexes.fallbacks.named(name) {
+            self.work += 1;
+            let server = state.server_of(carrier);
+            let Some(fallback) = server.fallback() else { continue };
+            let place = Vacancy::of_fallback(server, fallback);
+            if token.is_none_or(|token| token == fallback.token)
+                && self.may_end_place(&place.ended, token)
+            {
+                found.push((carrier.clone(), place));
+            }
+        }
+
+        let is_found = !found.is_empty();
+        for (carrier, place) in found {
+            self.end_fallback(&carrier);
+            self.events.push(Event::VacancyEnded(Arc::new(place)));
+        }
+        is_found
     }
 
     /// With a token, finds only the vacancy of the allocation with this name and token.

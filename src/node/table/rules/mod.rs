@@ -17,6 +17,7 @@ mod certificates;
 pub(crate) mod change;
 pub(crate) mod cluster;
 mod confirm;
+mod fallbacks;
 mod for_good;
 mod guarded;
 mod leases;

@@ -40,7 +40,7 @@ use itertools::Itertools as _;
 use super::change::Change;
 use crate::command::outcome::Event;
 use crate::command::refusal::Refusal;
-use crate::levels::SERVICES_LEVEL;
+use crate::levels::{ROLLOUTS_LEVEL, SERVICES_LEVEL};
 use crate::limits::{EXPIRIES_PER_TICK_MAX, VACANCY_TTL_MS};
 use crate::placement::decision::{Decision, Entitlement, Grantee, Placed};
 use crate::state::State;
@@ -128,7 +128,7 @@ impl Change<'_> {
     }
 
     /// Places new claims in the vacancies of their slots. If they do not fit there, they compete
-    /// like any others, with `place_as_new`.
+    /// like any others with `place_as_new`, but may use those vacancies too.
     pub(super) fn restart_or_else(
         &mut self,
         claims: &[Arc<Claim>],
@@ -141,12 +141,29 @@ impl Change<'_> {
             return Ok(Placed::Now(Decision::from_places(places, Entitlement::Kept)));
         }
 
-        // A claim that has outgrown its vacancy may still use it. A gang may do so only from the
-        // queue, where a claim that gets the place of another slot also continues its time limit.
-        if claims.len() > 1 {
+        // A claim outside the slots must not get their places by joining the gang.
+        let is_gang = claims.len() > 1;
+        let has_only_slots = claims.iter().all(|claim| claim.slot.is_some());
+        if is_gang && !(has_only_slots && self.state.feature_level >= ROLLOUTS_LEVEL) {
             return place_as_new(self);
         }
-        self.as_seen_by(to, claims, |change, _| place_as_new(change))
+
+        self.as_seen_by(to, claims, |change, own| match place_as_new(change)? {
+            // A member can get the place of another one, and with it the time limit. The plan of a
+            // gang contains a copy of this table, which lacks the vacancies, so only its places are
+            // used.
+            Placed::Now(decision) if is_gang && !own.is_empty() => {
+                let taken = decision.take(&mut change.state.clone(), claims);
+                let places = taken.into_iter().map(|(_, place)| place).collect();
+                let open =
+                    own.iter().filter(|own| to.can_continue(change.state, claims, &own.ended));
+                Ok(Placed::Now(Decision::from_places(
+                    places,
+                    Entitlement::Turn(open.cloned().collect()),
+                )))
+            }
+            placed => Ok(placed),
+        })
     }
 
     /// Finds a place for each claim within the vacancy of its slot.
@@ -161,8 +178,7 @@ impl Change<'_> {
             if !is_restart || to.options.preemptible {
                 return None;
             }
-            change
-                .with_budget(|state, budget| to.search(state, claims).fit_in_vacancies(own, budget))
+            change.with_budget(|state, budget| to.search(state, claims).fit_as_restart(own, budget))
         })
     }
 
@@ -209,6 +225,7 @@ impl Change<'_> {
         new.grant.clock = old.grant.clock;
         let restart = Restart { at: now, down_since: old.down_since(end) };
         new.extensions.restart = Some(Arc::new(restart));
+        new.extensions.fallback = self.state.fallback_after(&old, end, new);
     }
 
     /// Lets the time since `from` pass for the vacancies, except for those whose slots wait.

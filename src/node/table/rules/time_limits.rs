@@ -53,7 +53,8 @@ impl State {
         } else if !self.queue.is_empty() {
             Some(QUEUE_TICK_INTERVAL)
         } else {
-            (self.indexes.compute_holders > 0).then_some(REVIEW_INTERVAL)
+            (self.indexes.compute_holders > 0 || !self.indexes.fallbacks.is_empty())
+                .then_some(REVIEW_INTERVAL)
         }
     }
 
@@ -84,6 +85,7 @@ impl Change<'_> {
             self.ask_to_stop(&held.clone(), StopCause::Expired, &format!("its limit is {time}"));
         }
         let has_prolonged = self.advance_vacancies(from);
+        self.expire_fallbacks();
 
         let is_review_due = from.0 / REVIEW_INTERVAL.0 != now.0 / REVIEW_INTERVAL.0;
         if is_review_due {

@@ -18,7 +18,7 @@ use crate::state::recent_settings::RecentSettings;
 use crate::state::worker::{Worker, new_pool};
 use crate::values::allocation::{Allocation, Lease};
 use crate::values::names::{InstanceName, LeaseId, Revision, WorkerName};
-use crate::values::vacancy::OwnedSlot;
+use crate::values::vacancy::{OwnedSlot, Vacancy};
 
 /// Rebuilds a [`State`] from [`State::records`].
 ///
@@ -253,7 +253,12 @@ fn check_values(held: &Allocation) -> Result<(), String> {
     if held.gpus.iter().any(|gpu| gpu.memory_bytes > GPU_MEMORY_MAX_BYTES) {
         return Err("its GPU memory is out of range".into());
     }
-    Ok(())
+
+    let Some(fallback) = held.fallback() else { return Ok(()) };
+    if held.claim.slot.is_none() || fallback.claim.slot != held.claim.slot {
+        return Err("its fallback is not of its slot".into());
+    }
+    check_values(&Vacancy::of_fallback(held, fallback).ended)
 }
 
 /// Makes the allocation the holder of its ports and GPUs.

@@ -4,6 +4,7 @@
 use super::worker::Worker;
 use crate::values::allocation::{Allocation, HeldGpu, HeldPort};
 use crate::values::claim::Claim;
+use crate::values::fallback::Fallback;
 use crate::values::names::{InstanceName, Revision};
 use crate::values::worker_spec::GpuShare;
 
@@ -113,10 +114,23 @@ impl Worker {
         for gpu in &mut self.gpus {
             if let Some(held) = gpus.iter().find(|held| held.index == gpu.index) {
                 gpu.held_bytes += gpu.taken_bytes(held.share());
-                gpu.has_vacancy = true;
+                gpu.is_kept = true;
             }
         }
         true
+    }
+
+    /// Marks the free part of a fallback as held, as far as its server does not hold it. Call this
+    /// only on a copy.
+    pub(super) fn withhold_fallback(&mut self, server: &Allocation, fallback: &Fallback) {
+        let (claim, gpus) = fallback.beyond(server);
+        for gpu in &mut self.gpus {
+            if let Some(kept) = gpus.iter().find(|kept| kept.index == gpu.index) {
+                gpu.held_bytes += gpu.taken_bytes(kept.share()).min(gpu.free_bytes());
+                gpu.is_kept = true;
+            }
+        }
+        self.withhold_counted(&claim);
     }
 
     /// Marks as much of these resources as held as is free. Call this only on a copy.

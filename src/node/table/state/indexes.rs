@@ -8,6 +8,7 @@ use smol_str::SmolStr;
 
 use super::accounts::{AccountCounts, Cap};
 use super::addresses::{self, Site, comparable};
+use super::fallbacks::{Carrier, FallbackIndex};
 use super::free_index::FreeIndex;
 use super::label_index::LabelIndex;
 use super::servers::{ReconciledServers, ServerCounts};
@@ -73,6 +74,7 @@ pub(crate) struct Indexes {
     pub vacancies_named: OrdMap<String, OrdSet<OwnedSlot>>,
     /// The vacancies by their expiry on the cluster clock.
     pub vacancy_ends: OrdSet<(Millis, OwnedSlot)>,
+    pub fallbacks: FallbackIndex,
     /// The preemptible allocations by gang.
     pub preemptible: OrdSet<(Revision, InstanceName)>,
     /// The number of preemptible allocations on each worker that has any.
@@ -171,9 +173,22 @@ impl Indexes {
         if let Some(slot) = new.and_then(exempt_slot) {
             self.exempt_slots.insert(slot);
         }
-        let [was_counted, is_counted] = [old, new].map(|held| held.is_some_and(|h| !h.is_exempt()));
-        if was_counted != is_counted {
-            self.count_usage(held, is_counted);
+        let versions = [(old, false), (new, true)];
+        for (held, is_present) in versions {
+            if let Some(held) = held
+                && let Some(fallback) = held.fallback()
+            {
+                self.fallbacks.set(fallback, &Carrier::Server(held.name().clone()), is_present);
+            }
+        }
+
+        let counting = |held: &Allocation| (held.is_exempt(), held.fallback().is_some());
+        if old.map(counting) != new.map(counting) {
+            for (held, is_added) in versions {
+                if let Some(held) = held.filter(|held| !held.is_exempt()) {
+                    self.count_usage(held, is_added);
+                }
+            }
         }
 
         // The owner and the amounts of an allocation never change.
@@ -222,7 +237,11 @@ impl Indexes {
         self.count_vacancy(vacancy, false);
     }
 
-    fn count_vacancy(&mut self, Vacancy { ended, .. }: &Vacancy, is_added: bool) {
+    fn count_vacancy(&mut self, vacancy: &Vacancy, is_added: bool) {
+        let ended = &vacancy.ended;
+        if let Some(fallback) = ended.fallback() {
+            self.fallbacks.set(fallback, &Carrier::Vacancy(vacancy.key()), is_added);
+        }
         self.servers.count(&ended.owner, &ended.claim, &ended.worker, is_added);
         self.count_holder(ended, is_added);
         self.count_usage(ended, is_added);

@@ -3,6 +3,7 @@
 //! | kind | kept for | until | rules |
 //! |---|---|---|---|
 //! | vacancy | the next server of a slot | its restart, or 30 s | `rules/restarts.rs` |
+//! | fallback | the rollback of a service | the new server is proven, or 30 min | `rules/fallbacks.rs` |
 //! | soft reservation | a head of the queue | its grant | `rules/queue/reservation.rs` |
 //! | hard reservation | a head that has preempted, a placeholder, or a successor | its grant | `rules/queue/preemption.rs`, `rules/queue/successors.rs` |
 //!
@@ -18,8 +19,9 @@ use itertools::Either;
 
 use super::State;
 use super::worker::Worker;
-use crate::values::allocation::{HeldGpu, HeldPort};
+use crate::values::allocation::{Allocation, HeldGpu, HeldPort};
 use crate::values::claim::Claim;
+use crate::values::fallback::Fallback;
 use crate::values::names::{InstanceName, WorkerName};
 use crate::values::quota::Usage;
 use crate::values::request::{OrderKey, Request};
@@ -29,6 +31,8 @@ use crate::values::vacancy::Vacancy;
 #[derive(Clone, Copy)]
 pub(crate) enum KeptPlace<'a> {
     Vacancy(&'a Arc<Vacancy>),
+    /// The fallback of this server.
+    Fallback(&'a Allocation, &'a Fallback),
     /// The [`Reservation`](crate::Reservation) of this head.
     Reservation(&'a Arc<Request>),
 }
@@ -43,8 +47,13 @@ pub(crate) struct Part<'a> {
 }
 
 impl<'a> KeptPlace<'a> {
-    pub fn vacancy(self) -> Option<&'a Arc<Vacancy>> {
-        if let KeptPlace::Vacancy(vacancy) = self { Some(vacancy) } else { None }
+    /// The place as messages show it, if it is kept for a slot.
+    pub fn to_vacancy(self) -> Option<Arc<Vacancy>> {
+        match self {
+            KeptPlace::Vacancy(vacancy) => Some(vacancy.clone()),
+            KeptPlace::Fallback(server, kept) => Some(Arc::new(Vacancy::of_fallback(server, kept))),
+            KeptPlace::Reservation(_) => None,
+        }
     }
 
     pub fn head(self) -> Option<&'a Arc<Request>> {
@@ -63,6 +72,10 @@ impl<'a> KeptPlace<'a> {
                     gpus,
                 }))
             }
+            KeptPlace::Fallback(_, Fallback { claim, place, .. }) => {
+                let name = claim.slot.as_ref().unwrap_or(&claim.name);
+                Either::Left(std::iter::once(Part { name, claim, ports: &[], gpus: &place.gpus }))
+            }
             KeptPlace::Reservation(head) => {
                 Either::Right(head.reserved_on(worker).map(|(claim, place)| Part {
                     name: &claim.name,
@@ -76,8 +89,8 @@ impl<'a> KeptPlace<'a> {
 }
 
 impl State {
-    /// The places that are kept on a worker: its vacancies, and then its reservations in the order
-    /// of the queue. `before` omits the reservations from that position on.
+    /// The places that are kept on a worker: its vacancies, its fallbacks, and then its
+    /// reservations in the order of the queue. `before` omits those from that position on.
     pub(crate) fn kept_on<'a>(
         &'a self,
         worker: &WorkerName,
@@ -86,7 +99,8 @@ impl State {
         let heads = self.queue.reserved_on.values(worker.clone());
         let heads = heads.take_while(move |head| before.is_none_or(|before| *head < before));
         let reservations = heads.map(|head| KeptPlace::Reservation(self.queue.get(head.arrived)));
-        self.vacancies_on(worker).map(KeptPlace::Vacancy).chain(reservations)
+        let fallbacks = self.fallbacks_on(worker).map(|(of, kept)| KeptPlace::Fallback(of, kept));
+        self.vacancies_on(worker).map(KeptPlace::Vacancy).chain(fallbacks).chain(reservations)
     }
 
     fn kept_parts<'a>(&'a self, worker: &'a WorkerName) -> impl Iterator<Item = Part<'a>> {
@@ -134,6 +148,7 @@ impl Worker {
         for part in kept.parts_on(&name) {
             match kept {
                 KeptPlace::Vacancy(_) => _ = self.withhold_all(part.claim, part.gpus),
+                KeptPlace::Fallback(server, fallback) => self.withhold_fallback(server, fallback),
                 // Others may still hold some of it.
                 KeptPlace::Reservation(_) => self.withhold_free(part.claim, part.ports, part.gpus),
             }

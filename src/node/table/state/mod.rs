@@ -15,6 +15,7 @@ pub(crate) mod certificates;
 mod counted_resources;
 pub(crate) mod demand;
 mod exemptions;
+pub(crate) mod fallbacks;
 pub(crate) mod fence;
 pub(crate) mod free_capacity;
 pub(crate) mod free_index;

@@ -4,7 +4,7 @@
 //! A *service* is an owner together with the value of the label `app`, if there is one. Other
 //! labels do not count, so the versions of a rollout are one service.
 //!
-//! [`ReconciledServers`] has the narrower services of `Reconcile`. No rule reads it.
+//! [`ReconciledServers`] has the narrower services of `Reconcile`.
 
 use std::sync::Arc;
 
@@ -20,6 +20,13 @@ use crate::values::owner::Owner;
 pub const SERVICE_LABEL: &str = "app";
 /// The label with the name under which `Reconcile` has requested a server.
 pub const RECONCILED_LABEL: &str = "portwarden/service";
+
+/// Whether `Reconcile` has requested both claims under the same name. The caller must compare their
+/// owners.
+pub(crate) fn is_same_service(claim: &Claim, other: &Claim) -> bool {
+    let name = claim.labels.get(RECONCILED_LABEL);
+    name.is_some() && name == other.labels.get(RECONCILED_LABEL)
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Service {

@@ -73,8 +73,8 @@ pub struct Gpu {
     /// exceed the capacity.
     pub resident_bytes: u64,
     pub(crate) holders: OrdMap<InstanceName, GpuShare>,
-    /// On a copy of the worker: `held_bytes` includes vacancies, which have no holder.
-    pub(super) has_vacancy: bool,
+    /// On a copy of the worker: `held_bytes` includes vacancies or fallbacks, which have no holder.
+    pub(super) is_kept: bool,
 }
 
 impl Gpu {
@@ -86,7 +86,7 @@ impl Gpu {
             capacity_bytes: worker.capacity_bytes(gpu),
             resident_bytes: gpu.resident_bytes,
             holders: OrdMap::new(),
-            has_vacancy: false,
+            is_kept: false,
         }
     }
 
@@ -109,12 +109,12 @@ impl Gpu {
     }
 
     pub fn is_idle(&self) -> bool {
-        self.holders.is_empty() && !self.has_vacancy
+        self.holders.is_empty() && !self.is_kept
     }
 
-    /// All vacancies together count as one holder.
+    /// All vacancies and fallbacks together count as one holder.
     pub(crate) fn holder_count(&self) -> u64 {
-        self.holders.len() as u64 + u64::from(self.has_vacancy)
+        self.holders.len() as u64 + u64::from(self.is_kept)
     }
 
     pub fn holders(&self) -> impl Iterator<Item = (&InstanceName, GpuShare)> {

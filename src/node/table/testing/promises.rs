@@ -12,7 +12,9 @@ use std::sync::Arc;
 
 use itertools::Itertools as _;
 
-use super::restart_promises::{self, awaits_outgoing, filled_vacancy, kept_for};
+use super::restart_promises::{
+    self, awaits_outgoing, fallbacks, filled_vacancy, kept_for, may_replace,
+};
 use crate::make::{ORIGIN, force_now};
 use crate::*;
 
@@ -152,8 +154,9 @@ fn check_times(state: &State) -> Checked {
         let is_hopeless = |held: &&Arc<Allocation>| {
             held.gpus.iter().any(|gpu| is_reserved(head, held, gpu))
                 && is_old(state, head, held, MINUTE_MS)
-                && head.priority <= held.priority.min(0)
+                && (head.priority <= held.priority.min(0) || is_staying_server(state, held))
                 && head.guarantee().is_none()
+                && !may_replace(head, held)
         };
         let hopeless =
             if is_whole { state.allocations_after(None).find(is_hopeless) } else { None };
@@ -208,10 +211,22 @@ fn horizon_ms(state: &State, head: &Request) -> u64 {
 /// end.
 fn is_old(state: &State, head: &Request, held: &Allocation, for_ms: u64) -> bool {
     let horizon = horizon_ms(state, head);
-    state.clock().now.0 - held.grant.clock.0 >= horizon + for_ms
+    (state.clock().now.0 - held.grant.clock.0 >= horizon + for_ms || is_reconciled(state, held))
         && state.remaining(held).is_none_or(|remaining| remaining.0 > horizon)
         && !held.grant.preemptible
         && !state.is_leaving_for_good(held)
+}
+
+/// Whether the holder counts as old from its start.
+fn is_reconciled(state: &State, held: &Allocation) -> bool {
+    state.feature_level >= ROLLOUTS_LEVEL
+        && held.claim.slot.is_some()
+        && held.claim.labels.get(RECONCILED_LABEL).is_some()
+}
+
+/// Whether no priority justifies a reservation behind the holder, once it is old.
+fn is_staying_server(state: &State, held: &Allocation) -> bool {
+    state.feature_level >= ROLLOUTS_LEVEL && held.claim.slot.is_some() && !held.is_leaving()
 }
 
 fn is_reserved(head: &Request, held: &Allocation, gpu: &HeldGpu) -> bool {
@@ -249,8 +264,10 @@ fn counted(state: &State) -> impl Iterator<Item = &Arc<Allocation>> {
 fn gpus_of(state: &State, owner: &Owner, preemptible: bool) -> u64 {
     let own = counted(state).filter(|held| !held.is_exempt());
     let own = own.filter(|held| held.owner == *owner && held.grant.preemptible == preemptible);
-    let gpus = own.flat_map(|held| held.gpus.iter().map(|gpu| (&held.worker, gpu.index)));
-    gpus.collect::<BTreeSet<_>>().len() as u64
+    let own = own.collect_vec();
+    let gpus = own.iter().flat_map(|held| held.gpus.iter().map(|gpu| (&held.worker, gpu.index)));
+    let in_fallbacks = own.iter().map(|held| amounts(held)[0] - held.gpus.len() as u64);
+    gpus.collect::<BTreeSet<_>>().len() as u64 + in_fallbacks.sum::<u64>()
 }
 
 struct Step<'a> {
@@ -342,7 +359,7 @@ impl Step<'_> {
         let vacancy = filled_vacancy(self.before, held);
         for head in self.before.requests().filter(|head| order(head) < taker && !is_lent(head)) {
             // A successor has had its share of a GPU reserved beside those of the others.
-            if vacancy.is_some_and(|vacancy| vacancy.ended.priority >= head.priority)
+            if vacancy.as_ref().is_some_and(|vacancy| vacancy.ended.priority >= head.priority)
                 || self.was_guaranteed(held) && held.priority >= head.priority
             {
                 continue;
@@ -490,9 +507,9 @@ impl Step<'_> {
         let is_replaced = |old: &&Arc<Allocation>| {
             old.is_exempt() && self.before.allocation(old.name()).is_some_and(|h| !h.is_exempt())
         };
-        let vacated = filled_vacancy(self.before, held).map(|vacancy| &vacancy.ended);
+        let vacated = filled_vacancy(self.before, held).map(|vacancy| vacancy.ended.clone());
         let replaced = self.after.allocations_after(None).filter(is_replaced);
-        let before = sum(replaced.chain(vacated).map(|old| amounts(old)));
+        let before = sum(replaced.chain(&vacated).map(|old| amounts(old)));
         let taken = amounts(held).into_iter().zip(before).map(|(new, old)| new.saturating_sub(old));
         let amounts = taken.zip(held_by(self.after, &held.owner));
         for ((taken, total), limit) in amounts.zip(limits_of(self.after, &held.owner)) {
@@ -530,7 +547,8 @@ impl Step<'_> {
                     && place.gpus.iter().any(|g| g.exclusive && is_held(g.index))
             };
             for held in self.after.allocations_after(None).filter(|held| held.stop.is_none()) {
-                let is_in_way = places(head).iter().any(|place| in_way(held, place));
+                let is_in_way = places(head).iter().any(|place| in_way(held, place))
+                    && !may_replace(head, held);
                 ensure!(!is_in_way, "{name} is preempted, but {} stays in the way", held.name());
                 ensure!(
                     held.preemptible_gang() != victim.preemptible_gang(),
@@ -719,7 +737,9 @@ fn lacks_reservation(state: &State, head: &Request) -> bool {
     let one = GpuRequest { which: GpuChoice::Count(1, share), ..gpus.clone() };
     let one = Claim { gpus: Some(Box::new(one)), ..Claim::clone(claim) };
     let is_young = |held: &Allocation| {
-        !held.overdue && state.clock().now.since(held.grant.clock).0 < horizon_ms(state, head)
+        !held.overdue
+            && !is_reconciled(state, held)
+            && state.clock().now.since(held.grant.clock).0 < horizon_ms(state, head)
     };
     !state.requests().any(|other| other.reservation().is_some() && order(other) < order(head))
         && state.workers_after(None).any(|worker| {
@@ -737,14 +757,15 @@ fn sum(all: impl Iterator<Item = Amounts>) -> Amounts {
     all.fold([0; 5], |sum, one| std::array::from_fn(|i| sum[i] + one[i]))
 }
 
+/// The larger of each amount of an allocation and its fallback.
 fn amounts(held: &Allocation) -> Amounts {
-    [
-        held.gpus.len() as u64,
-        held.gpus.iter().map(|g| g.memory_bytes).sum(),
-        held.ports.len() as u64,
-        held.claim.cpus.into(),
-        held.claim.memory_bytes,
-    ]
+    let of = |claim: &Claim, gpus: &[HeldGpu]| {
+        let (bytes, ports) = (gpus.iter().map(|gpu| gpu.memory_bytes).sum(), held.ports.len());
+        [gpus.len() as u64, bytes, ports as u64, claim.cpus.into(), claim.memory_bytes]
+    };
+    let own = of(&held.claim, &held.gpus);
+    let kept = held.fallback().map_or(own, |kept| of(&kept.claim, &kept.place.gpus));
+    std::array::from_fn(|i| own[i].max(kept[i]))
 }
 
 fn held_by(state: &State, owner: &Owner) -> Amounts {
@@ -827,6 +848,15 @@ fn available_to(state: &State, head: &Request) -> State {
                 worker.phase = WorkerPhase::Cordoned;
             }
             table.put_worker(worker);
+        }
+    }
+
+    // A trial is in no service, and has no priority. So only the fallbacks of higher ones bind it.
+    for (_, fallback) in
+        fallbacks(state).filter(|(of, _)| (head.priority..0).contains(&of.priority))
+    {
+        if let Some(worker) = table.worker(&fallback.place.worker) {
+            table.put_worker(Worker { phase: WorkerPhase::Cordoned, ..Worker::clone(worker) });
         }
     }
 

@@ -32,11 +32,12 @@ pub(super) fn check_step(before: &State, events: &[Event], after: &State) -> Res
         }
         for event in events {
             if let Event::Allocated(held) = event {
-                check_grant(before, vacancy, held)?;
+                check_grant(before, vacancy, held, events)?;
             }
         }
     }
 
+    check_fallbacks(before, events, after)?;
     for event in events {
         if let Event::Dequeued { request, why: Departure::SlotFilled } = event
             && !in_slots_of(after, request).any(|held| held.stop.is_none())
@@ -45,6 +46,61 @@ pub(super) fn check_step(before: &State, events: &[Event], after: &State) -> Res
         }
     }
     Ok(())
+}
+
+/// The fallbacks, each with the server that stores it.
+pub(super) fn fallbacks(state: &State) -> impl Iterator<Item = (&Arc<Allocation>, &Fallback)> {
+    let servers = state.allocations_after(None).chain(state.vacancies().map(|v| &v.ended));
+    servers.filter_map(|server| Some((server, server.fallback()?)))
+}
+
+/// A fallback lasts for at most half an hour. Meanwhile its whole GPUs go only to its service, to
+/// higher priorities, to preemptible jobs, and to those who had a place there before.
+fn check_fallbacks(before: &State, events: &[Event], after: &State) -> Result<(), String> {
+    let now = after.clock().now;
+    for (server, fallback) in fallbacks(after) {
+        if !(1..=HALF_HOUR_MS).contains(&fallback.until.since(now).0) {
+            return Err(format!("the fallback of {} lasts too long", server.name()));
+        }
+    }
+
+    for event in events {
+        let Event::Allocated(held) = event else { continue };
+        let had_place = filled_vacancy(before, held).is_some()
+            || before.request(held.name()).is_some_and(|request| request.has_hard_reservation());
+        for (server, Fallback { place, .. }) in fallbacks(before) {
+            let is_taken =
+                |gpu: &HeldGpu| gpu.exclusive && held.gpus.iter().any(|new| new.index == gpu.index);
+            let is_of_service = |event: &Event| {
+                event.allocation().is_some_and(|member| is_same_service(member, server))
+            };
+            let may_take = had_place
+                || events.iter().any(is_of_service)
+                || held.grant.preemptible
+                || held.priority > server.priority
+                || held.claim.adopt.is_some();
+            if held.worker == place.worker && place.gpus.iter().any(is_taken) && !may_take {
+                return Err(format!("{} takes the fallback of {}", held.name(), server.name()));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn is_same_service(held: &Allocation, other: &Allocation) -> bool {
+    let [name, other_name] = [held, other].map(|held| held.claim.labels.get(RECONCILED_LABEL));
+    held.owner == other.owner && name.is_some() && name == other_name
+}
+
+/// Whether the head is a placeholder for another version of this server.
+pub(super) fn may_replace(head: &Request, held: &Allocation) -> bool {
+    let [wanted, running] = [&head.claims[0].labels, &held.claim.labels];
+    head.is_placeholder()
+        && head.requested_by == held.grant.by
+        && wanted != running
+        && wanted
+            .get(RECONCILED_LABEL)
+            .is_some_and(|name| running.get(RECONCILED_LABEL) == Some(name))
 }
 
 /// Checks the waiting claims with slots, in a table that does not need a `Dispatch`.
@@ -165,9 +221,13 @@ fn in_slots_of<'a>(
     all.filter(|held| request.slots().any(|slot| held.claim.slot.as_ref() == Some(slot)))
 }
 
-/// The vacancy of which a new allocation has got a part, and nothing else except ports.
-pub(super) fn filled_vacancy<'a>(before: &'a State, held: &Allocation) -> Option<&'a Arc<Vacancy>> {
-    before.vacancies().find(|vacancy| {
+/// The vacancy or the fallback of which a new allocation has got a part, and nothing else except
+/// ports.
+pub(super) fn filled_vacancy(before: &State, held: &Allocation) -> Option<Arc<Vacancy>> {
+    let fallbacks = before.vacancies().filter_map(|vacancy| {
+        Some(Arc::new(Vacancy::of_fallback(&vacancy.ended, vacancy.ended.fallback()?)))
+    });
+    before.vacancies().cloned().chain(fallbacks).find(|vacancy| {
         let old = &vacancy.ended;
         let was_held = |new: &HeldGpu| {
             let same = old.gpus.iter().find(|gpu| gpu.index == new.index);
@@ -184,7 +244,8 @@ pub(super) fn filled_vacancy<'a>(before: &'a State, held: &Allocation) -> Option
 }
 
 fn find<'a>(state: &'a State, vacancy: &Vacancy) -> Option<&'a Arc<Vacancy>> {
-    state.vacancies().find(|other| other.ended == vacancy.ended && other.since == vacancy.since)
+    let identity = |vacancy: &Vacancy| (vacancy.key(), vacancy.ended.token, vacancy.since);
+    state.vacancies().find(|other| identity(other) == identity(vacancy))
 }
 
 fn is_in_slot(vacancy: &Vacancy, held: &Allocation) -> bool {
@@ -224,7 +285,12 @@ fn may_end(before: &State, vacancy: &Vacancy, event: &Event) -> bool {
 
 /// No grant holds a GPU for longer than one server could have: it either continues the age and the
 /// time limit of the vacancy, or has a right to the GPU as a new arrival.
-fn check_grant(before: &State, vacancy: &Vacancy, held: &Allocation) -> Result<(), String> {
+fn check_grant(
+    before: &State,
+    vacancy: &Vacancy,
+    held: &Allocation,
+    events: &[Event],
+) -> Result<(), String> {
     let (name, old) = (held.name(), &vacancy.ended);
     let is_taken =
         |gpu: &HeldGpu| gpu.exclusive && held.gpus.iter().any(|new| new.index == gpu.index);
@@ -250,8 +316,11 @@ fn check_grant(before: &State, vacancy: &Vacancy, held: &Allocation) -> Result<(
         return Err(format!("{name} does not continue {vacancy}"));
     }
 
+    let is_of_gang =
+        |event: &Event| matches!(event, Event::Allocated(member) if is_in_slot(vacancy, member));
     let may_take = outranks(held, vacancy)
-        || is_new_arrival && before.queue_len() == 0
+        || events.iter().any(is_of_gang)
+            && (before.queue_len() == 0 || !is_new_arrival && keeps_start)
         || is_open_to(before, vacancy, held) && (held.owner != old.owner || keeps_start);
     if takes_gpu && !may_take {
         return Err(format!("{name} takes a GPU from {vacancy}"));

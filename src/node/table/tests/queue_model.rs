@@ -41,7 +41,8 @@ const RESULTS: [&str; 17] = [
 ];
 
 /// The same for the sequences with services.
-const RESTART_RESULTS: [&str; 17] = [
+const RESTART_RESULTS: [&str; 18] = [
+    "fallback",
     "guaranteed",
     "prolonged",
     "out of time",
@@ -75,6 +76,9 @@ enum Op {
     RollOut(usize),
     /// The owner of an allocation with a slot replaces it by one with this many more GPUs.
     Replace(usize, u32),
+    /// The owner of an allocation with a slot replaces it by a version with this many GPUs, on any
+    /// worker. With `true`, it only queues a placeholder for that.
+    Deploy(usize, u32, bool),
     /// A placeholder for this many GPUs, which may be a move.
     Placeholder(u32, bool),
     /// The owner of an allocation with a slot releases it, and waits for more GPUs, for this many
@@ -262,6 +266,9 @@ fn any_server() -> impl Strategy<Value = Op> {
             options.wait = options.wait.filter(|_| may_wait);
             for (claim, number) in claims.iter_mut().zip(first..4) {
                 claim.slot = Some(instance(&format!("slot{number}")));
+                if number < 2 {
+                    claim.labels = labels(&[(RECONCILED_LABEL, "llm")]);
+                }
             }
         }
         op
@@ -279,6 +286,7 @@ fn any_op_with_services() -> impl Strategy<Value = Op> {
             .prop_map(|(n, more, time)| Op::Grow(n, more, time)),
         8 => (0..64_usize).prop_map(Op::RollOut),
         10 => (0..64_usize, 0..=2_u32).prop_map(|(n, more)| Op::Replace(n, more)),
+        15 => (0..64_usize, 1..=3_u32, prop::bool::weighted(0.2)).prop_map(|(n, gpus, waits)| Op::Deploy(n, gpus, waits)),
         3 => (1..=2_u32, any::<bool>()).prop_map(|(gpus, moves)| Op::Placeholder(gpus, moves)),
         12 => (0..64_usize, any::<bool>()).prop_map(|(n, waits)| Op::Shorten(n, waits)),
         3 => (0..64_usize, any::<bool>()).prop_map(|(n, releases)| Op::Retire(n, releases)),
@@ -319,9 +327,11 @@ impl Op {
             Op::Restart(n, _) | Op::GiveUp(n) => {
                 nth(state.vacancies(), *n).and_then(|vacancy| vacancy.ended.grant.by.as_deref())
             }
-            Op::RollOut(n) | Op::Replace(n, _) | Op::Grow(n, ..) | Op::Retire(n, _) => {
-                nth_server(state, *n).and_then(|held| held.grant.by.as_deref())
-            }
+            Op::RollOut(n)
+            | Op::Replace(n, _)
+            | Op::Deploy(n, ..)
+            | Op::Grow(n, ..)
+            | Op::Retire(n, _) => nth_server(state, *n).and_then(|held| held.grant.by.as_deref()),
             Op::Shorten(n, _) => {
                 nth_limited_server(state, *n).and_then(|held| held.grant.by.as_deref())
             }
@@ -370,6 +380,20 @@ impl Op {
                     new = new.gpus_alone(old.gpus.len() as u32 + more);
                 }
                 succeed(old.name().as_str(), old.token, new, lease(0)?, old.priority)
+            }
+            Op::Deploy(n, gpus, is_placeholder) => {
+                let old = server(n)?;
+                let mut new = name((0, &old.claim)).select("", Policy::Binpack).gpus_alone(*gpus);
+                new.labels = labels(&[(RECONCILED_LABEL, "llm"), ("version", &gpus.to_string())]);
+                if *is_placeholder {
+                    let extensions = RequestKind::Placeholder { is_move: false }.into();
+                    let options = RequestOptions { extensions, ..waiting(lease(0)?) };
+                    submit(&[Claim { slot: None, ..new }], options)
+                } else {
+                    let (name, token) = (old.name().as_str(), old.token);
+                    let replace = succeed(name, token, new, lease(0)?, old.priority);
+                    return Some(vec![replace, release_closed(name, token)]);
+                }
             }
             Op::Placeholder(gpus, is_move) => {
                 let mut options = waiting(lease(0)?);
@@ -492,6 +516,7 @@ impl Run {
             Event::RequestChanged(head) => Some(status(head)),
             Event::Stopping(held) => held.stop.as_ref().map(|stop| stop.cause.name()),
             Event::Allocated(held) if held.grant.backfilled => Some("backfilled"),
+            Event::Allocated(held) if held.fallback().is_some() => Some("fallback"),
             Event::Allocated(held) if held.extensions.restart.is_some() => {
                 Some(if is_from_queue { "restarted from the queue" } else { "restarted" })
             }

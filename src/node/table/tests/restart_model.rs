@@ -119,8 +119,9 @@ impl Servers {
             }
         }
 
-        // The `promises` check a grant from the queue that takes the GPU of another slot.
-        let may_end_earlier = *command == Command::Dispatch
+        // The `promises` check a waiting request or a gang that takes the GPU of another slot.
+        let is_gang = matches!(command, Command::Allocate { claims, .. } if claims.len() > 1);
+        let may_end_earlier = (*command == Command::Dispatch || is_gang)
             && before.vacancies().any(|other| {
                 !is_in_slot(&other.ended)
                     && (&other.ended.owner, &other.ended.worker) == (&held.owner, &held.worker)

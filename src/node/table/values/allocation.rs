@@ -317,7 +317,8 @@ impl Allocation {
         let gpus: usize = self.gpus.iter().map(|gpu| size_of_val(gpu) + gpu.uuid.len()).sum();
         let ports = size_of_val(self.ports.as_slice()) + size_of_val(&*self.conflicts.replaced);
         let runner = self.runner().map_or(0, |runner| runner.boot_id.len());
-        self.claim.data_bytes() + runner + handle + ports + gpus
+        let fallback = self.fallback().map_or(0, |kept| kept.claim.data_bytes());
+        self.claim.data_bytes() + fallback + runner + handle + ports + gpus
     }
 
     /// The name that the claim gives to one of the ports.

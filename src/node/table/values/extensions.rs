@@ -21,8 +21,9 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{BorrowDecode, Encode};
 
 use super::clock::Restart;
+use super::fallback::Fallback;
 use super::names::Millis;
-use crate::levels::{FEATURE_LEVEL_MIN, SERVICES_LEVEL};
+use crate::levels::{FEATURE_LEVEL_MIN, ROLLOUTS_LEVEL, SERVICES_LEVEL};
 
 const END_TAG: u8 = 0;
 
@@ -112,6 +113,7 @@ extensions! {
         3 => operator_time: Millis, since FEATURE_LEVEL_MIN;
         /// The quota does not count the allocation while its worker is lost (`exemptions.rs`).
         4 => is_exempt: bool, since SERVICES_LEVEL;
+        5 => fallback: Arc<Fallback>, since ROLLOUTS_LEVEL;
     }
 }
 

@@ -12,6 +12,7 @@ pub(crate) mod difference;
 pub(crate) mod digest;
 mod encoding;
 pub(crate) mod extensions;
+pub(crate) mod fallback;
 pub(crate) mod formatting;
 pub(crate) mod gpu_filter;
 pub(crate) mod gpu_links;

@@ -4,7 +4,8 @@ use std::fmt;
 
 use bincode::{BorrowDecode, Encode};
 
-use super::allocation::Allocation;
+use super::allocation::{Allocation, HeldGpu};
+use super::claim::Claim;
 use super::clock::check_time;
 use super::extensions::QuotaExtensions;
 use super::formatting::rounded_size;
@@ -86,16 +87,21 @@ impl Usage {
         [self.gpus, self.gpu_memory_bytes, self.ports, self.cpus, self.memory_bytes][limit as usize]
     }
 
-    /// Adds or subtracts an allocation. The sums wrap, because the limits allow more GPU memory
-    /// than 64 bits can count.
+    /// Adds or subtracts an allocation. Of each resource, its fallback counts instead if that is
+    /// larger. The sums wrap, because the limits allow more GPU memory than 64 bits can count.
     pub(crate) fn count(&mut self, held: &Allocation, is_added: bool) {
         let change = if is_added { u64::wrapping_add } else { u64::wrapping_sub };
-        let bytes = held.gpus.iter().map(|gpu| gpu.memory_bytes).sum();
-        self.gpus = change(self.gpus, held.gpus.len() as u64);
+        let larger = |amount: fn(&Claim, &[HeldGpu]) -> u64| {
+            let kept = held.fallback().map_or(0, |kept| amount(&kept.claim, &kept.place.gpus));
+            amount(&held.claim, &held.gpus).max(kept)
+        };
+
+        let bytes = larger(|_, gpus| gpus.iter().map(|gpu| gpu.memory_bytes).sum());
+        self.gpus = change(self.gpus, larger(|_, gpus| gpus.len() as u64));
         self.gpu_memory_bytes = change(self.gpu_memory_bytes, bytes);
         self.ports = change(self.ports, held.ports.len() as u64);
-        self.cpus = change(self.cpus, held.claim.cpus.into());
-        self.memory_bytes = change(self.memory_bytes, held.claim.memory_bytes);
+        self.cpus = change(self.cpus, larger(|claim, _| claim.cpus.into()));
+        self.memory_bytes = change(self.memory_bytes, larger(|claim, _| claim.memory_bytes));
     }
 }
 

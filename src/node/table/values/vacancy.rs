@@ -9,6 +9,8 @@ use bincode::{BorrowDecode, Encode};
 use super::allocation::{Allocation, HeldGpu};
 use super::claim::Claim;
 use super::clock::{Restart, TimeLimit};
+use super::extensions::AllocationExtensions;
+use super::fallback::Fallback;
 use super::names::{InstanceName, Millis};
 use super::owner::Owner;
 use crate::limits::{FAILED_STARTS_TIMEOUT_MS, VACANCY_TTL_MS};
@@ -66,20 +68,43 @@ impl Vacancy {
 
     /// Whether a claim with these GPUs of the same worker takes at most what the vacancy has.
     pub(crate) fn covers(&self, claim: &Claim, gpus: &[HeldGpu]) -> bool {
-        let ended = &self.ended;
-        let was_held = |new: &HeldGpu| {
-            ended.gpus.iter().any(|old| {
-                old.index == new.index
-                    && old.memory_bytes >= new.memory_bytes
-                    && (old.exclusive || !new.exclusive)
-            })
-        };
-
-        // The CPUs of claims with and without GPUs are counted separately.
-        gpus.is_empty() == ended.gpus.is_empty()
-            && gpus.iter().all(was_held)
-            && claim.counted().all(|kind| claim.amount(kind) <= ended.claim.amount(kind))
+        covers((&self.ended.claim, &self.ended.gpus), (claim, gpus))
     }
+
+    /// The fallback of a server in the form of a vacancy, which is how refusals name it.
+    pub(crate) fn of_fallback(server: &Allocation, fallback: &Fallback) -> Vacancy {
+        let (claim, place) = (fallback.claim.clone(), fallback.place.clone());
+        let ended = Allocation {
+            claim,
+            token: fallback.token,
+            worker: place.worker,
+            ports: place.ports,
+            gpus: place.gpus.into(),
+            extensions: AllocationExtensions::default(),
+            ..server.clone()
+        };
+        let since = server.extensions.restart.as_ref().map_or(server.grant.clock, |start| start.at);
+        Vacancy { ended: Arc::new(ended), since, until: fallback.until }
+    }
+}
+
+/// Whether the second claim with its GPUs takes at most what the first one does on the same worker.
+pub(crate) fn covers(
+    (outer, outer_gpus): (&Claim, &[HeldGpu]),
+    (inner, inner_gpus): (&Claim, &[HeldGpu]),
+) -> bool {
+    let is_covered = |gpu: &HeldGpu| {
+        outer_gpus.iter().any(|larger| {
+            larger.index == gpu.index
+                && larger.memory_bytes >= gpu.memory_bytes
+                && (larger.exclusive || !gpu.exclusive)
+        })
+    };
+
+    // The CPUs of claims with and without GPUs are counted separately.
+    inner_gpus.is_empty() == outer_gpus.is_empty()
+        && inner_gpus.iter().all(is_covered)
+        && inner.counted().all(|kind| inner.amount(kind) <= outer.amount(kind))
 }
 
 impl fmt::Display for Vacancy {

@@ -271,6 +271,9 @@ impl Change<'_> {
                 Event::Released { allocation, .. } => {
                     self.state.schedule_worker_scan(&allocation.worker);
                     self.state.schedule_rivals(&allocation.worker);
+                    if let Some(fallback) = allocation.fallback() {
+                        self.state.schedule_worker_scan(&fallback.place.worker);
+                    }
                     self.state.schedule_quota(&allocation.owner);
                 }
                 Event::Allocated(held) => {
@@ -301,6 +304,7 @@ impl Change<'_> {
     /// They may now reserve its resources, or backfill the idle GPUs of a head that waits for it.
     pub(crate) fn schedule_around(&mut self, held: &Allocation) {
         let places = self.state.heads_waiting_for(held).flat_map(|head| head.places());
+        let places = places.chain(held.fallback().map(|fallback| &fallback.place));
         let workers = places.map(|place| &place.worker).chain([&held.worker]);
         for worker in workers.cloned().collect::<BTreeSet<_>>() {
             self.state.schedule_worker_scan(&worker);

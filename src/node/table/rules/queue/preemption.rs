@@ -156,8 +156,9 @@ fn find_victims(
         )
     };
 
+    let may_end = |held: &Allocation| eligible.includes(held) || state.will_replace(head, held);
     let Clearance { places, holders } =
-        least_loss(QueueSearch::of(state, head), names, |held| eligible.includes(held), budget)?;
+        least_loss(QueueSearch::of(state, head), names, may_end, budget)?;
     let gangs = holders.iter().filter_map(|held| held.preemptible_gang()).dedup();
     let victims = gangs.flat_map(|gang| state.preemptible_gang(gang)).cloned().collect_vec();
     (!victims.is_empty() && state.has_room_for_reservation(&places)).then_some((places, victims))

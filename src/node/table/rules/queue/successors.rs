@@ -224,7 +224,7 @@ fn find_place(
     let now = state.clock.now;
     let vacancy = Arc::new(Vacancy { ended: old.clone(), since: now, until: now });
     if state.is_in_service(old)
-        && let Some(places) = search.fit_in_vacancies(&[vacancy], budget)
+        && let Some(places) = search.fit_as_restart(&[vacancy], budget)
     {
         return Ok(places);
     }

@@ -143,7 +143,7 @@ impl State {
         let search = QueueSearch::of(self, &request);
         let own = request.reservation().map(|reservation| reservation.places.clone());
         if let Some(vacancy) = vacancy_in_the_way(search) {
-            return WaitReason::Restart(vacancy.clone());
+            return WaitReason::Restart(vacancy);
         }
         if own.is_none()
             && let Some(reason) = reserved_now(search)
@@ -337,14 +337,16 @@ impl State {
     }
 }
 
-/// Finds a vacancy in the way of a request that would fit now if there were none.
-fn vacancy_in_the_way(search: QueueSearch<'_>) -> Option<&Arc<Vacancy>> {
-    if search.state.vacancies.is_empty() || search.fit(None, &mut Budget::default()).is_some() {
+/// Finds a vacancy or a fallback in the way of a request that would fit now if there were none.
+fn vacancy_in_the_way(search: QueueSearch<'_>) -> Option<Arc<Vacancy>> {
+    let is_none_kept =
+        search.state.vacancies.is_empty() && search.state.indexes.fallbacks.is_empty();
+    if is_none_kept || search.fit(None, &mut Budget::default()).is_some() {
         return None;
     }
     let places =
         QueueSearch { rank: Rank::AboveAll, ..search }.fit(None, &mut Budget::default())?;
-    obstacles_at(search, &places).find_map(KeptPlace::vacancy)
+    obstacles_at(search, &places).find_map(KeptPlace::to_vacancy)
 }
 
 fn obstacles_at<'a>(

@@ -98,15 +98,16 @@ impl State {
         self.schedule_restarts_on(worker);
     }
 
-    /// Schedules the requests that wait for the slots of the worker's vacancies.
+    /// Schedules the requests that wait for the slots of the worker's vacancies and fallbacks.
     pub(crate) fn schedule_restarts_on(&mut self, worker: &WorkerName) {
-        for vacancy in self.vacancies_on(worker).cloned().collect::<Vec<_>>() {
-            if let Some(request) = self.queue.for_slot(vacancy.slot())
-                && request.owner == vacancy.ended.owner
-            {
-                let scan = Scan::Restart(request.arrived);
-                self.queue.scans.schedule(scan, OrderKey::first_of(vacancy.ended.priority));
-            }
+        let ended = self.vacancies_on(worker).map(|vacancy| &*vacancy.ended);
+        let servers = ended.chain(self.fallbacks_on(worker).map(|(server, _)| server));
+        let restarts = servers.filter_map(|server| {
+            let request = self.queue.for_slot(server.claim.slot.as_ref()?)?;
+            (request.owner == server.owner).then_some((request.arrived, server.priority))
+        });
+        for (arrived, priority) in restarts.collect::<Vec<_>>() {
+            self.queue.scans.schedule(Scan::Restart(arrived), OrderKey::first_of(priority));
         }
     }
 

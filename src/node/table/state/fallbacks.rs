@@ -1,0 +1,84 @@
+//! Finds the fallbacks (see `rules/fallbacks.rs`) by their workers, names and expiries.
+
+use std::sync::Arc;
+
+use imbl::OrdSet;
+
+use super::State;
+use crate::values::allocation::Allocation;
+use crate::values::fallback::Fallback;
+use crate::values::names::{InstanceName, Millis, WorkerName};
+use crate::values::vacancy::OwnedSlot;
+
+/// The record that stores a fallback: the current server of the slot, or the vacancy of that
+/// server.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Carrier {
+    Server(InstanceName),
+    Vacancy(OwnedSlot),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct FallbackIndex {
+    by_worker: OrdSet<(WorkerName, Carrier)>,
+    by_name: OrdSet<(InstanceName, Carrier)>,
+    by_expiry: OrdSet<(Millis, Carrier)>,
+}
+
+impl FallbackIndex {
+    pub fn is_empty(&self) -> bool {
+        self.by_worker.is_empty()
+    }
+
+    pub fn set(&mut self, fallback: &Fallback, carrier: &Carrier, is_present: bool) {
+        set(&mut self.by_worker, (fallback.place.worker.clone(), carrier.clone()), is_present);
+        set(&mut self.by_name, (fallback.name().clone(), carrier.clone()), is_present);
+        set(&mut self.by_expiry, (fallback.until, carrier.clone()), is_present);
+    }
+
+    pub fn named<'a>(&'a self, name: &InstanceName) -> impl Iterator<Item = &'a Carrier> + use<'a> {
+        carriers_with(&self.by_name, name.clone())
+    }
+
+    pub fn expired(&self, now: Millis) -> impl Iterator<Item = &Carrier> {
+        let due = self.by_expiry.iter().take_while(move |(until, _)| *until <= now);
+        due.map(|(_, carrier)| carrier)
+    }
+}
+
+fn set<T: Ord + Clone>(entries: &mut OrdSet<T>, entry: T, is_present: bool) {
+    if is_present {
+        entries.insert(entry);
+    } else {
+        entries.remove(&entry);
+    }
+}
+
+fn carriers_with<K: Ord + Clone>(
+    entries: &OrdSet<(K, Carrier)>,
+    key: K,
+) -> impl Iterator<Item = &Carrier> {
+    let first = (key.clone(), Carrier::Server(InstanceName::lowest()));
+    entries.range(first..).take_while(move |(of, _)| *of == key).map(|(_, carrier)| carrier)
+}
+
+impl State {
+    /// The allocation that stores a fallback. The carrier must come from the index.
+    pub(crate) fn server_of(&self, carrier: &Carrier) -> &Arc<Allocation> {
+        match carrier {
+            Carrier::Server(name) => &self.allocations[name],
+            Carrier::Vacancy(slot) => &self.vacancies[slot].ended,
+        }
+    }
+
+    /// The fallbacks on a worker, each with the server that stores it.
+    pub(crate) fn fallbacks_on<'a>(
+        &'a self,
+        worker: &WorkerName,
+    ) -> impl Iterator<Item = (&'a Allocation, &'a Fallback)> + use<'a> {
+        let index = &self.indexes.fallbacks;
+        let carriers = (!index.is_empty()).then(|| carriers_with(&index.by_worker, worker.clone()));
+        let servers = carriers.into_iter().flatten().map(|carrier| &**self.server_of(carrier));
+        servers.filter_map(|server| Some((server, server.fallback()?)))
+    }
+}
