@@ -48,6 +48,8 @@
 //!
 //! 1. **Stop useless servers:** dead ones, those that are shutting down, unreachable ones that the
 //!    service no longer needs, and outdated ones that are uncollected or start on draining workers.
+//!    Give up the *fallback* of each proven server: the place of its slot's previous version, which
+//!    the table keeps for a rollback.
 //! 2. **Withdraw surplus requests, and stop surplus servers,** the least useful first. An active
 //!    server stops only if `count` others are available.
 //! 3. **Request missing servers.** Slots that have kept their places go first. A claim avoids the

@@ -22,7 +22,7 @@ use std::slice;
 use std::sync::Arc;
 
 use super::change::Change;
-use crate::levels::GUARDS_LEVEL;
+use crate::levels::ROLLOUTS_LEVEL;
 use crate::limits::{EXPIRIES_PER_TICK_MAX, QUOTA_EXCESS_TIMEOUT_MS};
 use crate::state::State;
 use crate::values::allocation::Allocation;
@@ -35,7 +35,7 @@ use crate::values::quota::{Limit, Usage};
 impl Change<'_> {
     /// Stores an allocation with a deadline. It keeps one that it already has.
     pub(super) fn put_with_quota_deadline(&mut self, mut held: Allocation) {
-        if self.state.feature_level >= GUARDS_LEVEL {
+        if self.state.feature_level >= ROLLOUTS_LEVEL {
             let deadline = Millis(self.state.clock.now.0 + QUOTA_EXCESS_TIMEOUT_MS);
             held.extensions.quota_deadline.get_or_insert(deadline);
         }

@@ -53,7 +53,8 @@ impl State {
         } else if !self.queue.is_empty() {
             Some(QUEUE_TICK_INTERVAL)
         } else {
-            let has_deadline = !self.indexes.quota_deadlines.is_empty();
+            let has_deadline =
+                !self.indexes.quota_deadlines.is_empty() || !self.indexes.fallbacks.is_empty();
             (self.indexes.compute_holders > 0 || has_deadline).then_some(REVIEW_INTERVAL)
         }
     }
@@ -86,6 +87,7 @@ impl Change<'_> {
         }
         self.enforce_quota_deadlines();
         let has_prolonged = self.advance_vacancies(from);
+        self.expire_fallbacks();
 
         let is_review_due = from.0 / REVIEW_INTERVAL.0 != now.0 / REVIEW_INTERVAL.0;
         if is_review_due {

@@ -20,7 +20,7 @@ use itertools::Itertools as _;
 use super::State;
 use super::servers::RECONCILED_LABEL;
 use super::worker::WorkerPhase;
-use crate::levels::GUARDS_LEVEL;
+use crate::levels::ROLLOUTS_LEVEL;
 use crate::values::allocation::Allocation;
 use crate::values::claim::{Claim, single_share};
 use crate::values::owner::Owner;
@@ -50,7 +50,7 @@ impl State {
         claims: &[Arc<Claim>],
     ) -> Option<DrainingShares> {
         let service = single_share(claims)?.labels.get(RECONCILED_LABEL)?;
-        let allowed = self.quota_of(owner).gpus.filter(|_| self.feature_level >= GUARDS_LEVEL)?;
+        let allowed = self.quota_of(owner).gpus.filter(|_| self.feature_level >= ROLLOUTS_LEVEL)?;
 
         let (mut servers, mut most_bytes, mut gpus) = (Vec::new(), 0, 0);
         for (worker, gpu) in self.shared_gpus_of_servers(owner) {

@@ -16,6 +16,7 @@ mod counted_resources;
 pub(crate) mod demand;
 pub(crate) mod draining_shares;
 mod exemptions;
+pub(crate) mod fallbacks;
 pub(crate) mod fence;
 pub(crate) mod free_capacity;
 pub(crate) mod free_index;

@@ -16,7 +16,7 @@ use portwarden_identity::is_user_name;
 use portwarden_planted::{self as planted, Bug};
 
 use super::State;
-use crate::levels::GUARDS_LEVEL;
+use crate::levels::ROLLOUTS_LEVEL;
 use crate::limits::GPU_KINDS_MAX;
 use crate::values::allocation::{Allocation, HeldGpu};
 use crate::values::claim::{Claim, GpuChoice};
@@ -213,7 +213,7 @@ impl State {
     /// The amount that the grant of a head adds to its owner's usage. A successor gets back the
     /// amount of its old server, or of the vacancy that this has left.
     pub(super) fn further_need(&self, head: &Request, limit: Limit) -> u64 {
-        if head.is_placeholder() && self.feature_level >= GUARDS_LEVEL {
+        if head.is_placeholder() && self.feature_level >= ROLLOUTS_LEVEL {
             return self.growth(head, limit);
         }
         let need = self.need(&head.claims, limit);

@@ -20,7 +20,7 @@ use super::State;
 use super::indexes::count;
 use super::servers::RECONCILED_LABEL;
 use super::worker::Gpu;
-use crate::levels::GUARDS_LEVEL;
+use crate::levels::ROLLOUTS_LEVEL;
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::values::allocation::Allocation;
 use crate::values::claim::single_share;
@@ -72,7 +72,7 @@ impl Allocation {
 impl State {
     /// The status of a head that exceeds this limit of its quota now.
     pub(crate) fn status_over(&self, head: &Request, limit: Limit) -> Status {
-        if self.feature_level >= GUARDS_LEVEL && !self.fits_beside_servers(head) {
+        if self.feature_level >= ROLLOUTS_LEVEL && !self.fits_beside_servers(head) {
             return Status::BlockedByServers;
         }
         Status::OverQuota(Some(limit))
@@ -85,7 +85,7 @@ impl State {
             let left = quota.of(*limit).map(|most| most.saturating_sub(usage.of(*limit)));
             left.is_some_and(|left| self.growth(placeholder, *limit) > left)
         };
-        Limit::ALL.into_iter().find(is_exceeded).filter(|_| self.feature_level >= GUARDS_LEVEL)
+        Limit::ALL.into_iter().find(is_exceeded).filter(|_| self.feature_level >= ROLLOUTS_LEVEL)
     }
 
     /// The amount that a placeholder's successor needs beyond that of the server it replaces.

@@ -21,8 +21,9 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{BorrowDecode, Encode};
 
 use super::clock::Restart;
+use super::fallback::Fallback;
 use super::names::Millis;
-use crate::levels::{FEATURE_LEVEL_MIN, GUARDS_LEVEL, SERVICES_LEVEL};
+use crate::levels::{FEATURE_LEVEL_MIN, ROLLOUTS_LEVEL, SERVICES_LEVEL};
 
 const END_TAG: u8 = 0;
 
@@ -97,7 +98,7 @@ extensions! {
         2 => is_placeholder: bool, since SERVICES_LEVEL;
         3 => is_move: bool, since SERVICES_LEVEL;
         /// The cluster clock until which a placeholder keeps its free place. Only the table sets it.
-        4 => turn_ends: Millis, since GUARDS_LEVEL;
+        4 => turn_ends: Millis, since ROLLOUTS_LEVEL;
     }
 }
 
@@ -114,8 +115,9 @@ extensions! {
         3 => operator_time: Millis, since FEATURE_LEVEL_MIN;
         /// The quota does not count the allocation while its worker is lost (`exemptions.rs`).
         4 => is_exempt: bool, since SERVICES_LEVEL;
+        5 => fallback: Arc<Fallback>, since ROLLOUTS_LEVEL;
         /// The cluster clock until which it may keep its owner above a quota (`quota_deadlines.rs`).
-        5 => quota_deadline: Millis, since GUARDS_LEVEL;
+        6 => quota_deadline: Millis, since ROLLOUTS_LEVEL;
     }
 }
 

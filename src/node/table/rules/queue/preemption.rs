@@ -11,7 +11,7 @@ use itertools::Itertools as _;
 
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
-use crate::levels::GUARDS_LEVEL;
+use crate::levels::ROLLOUTS_LEVEL;
 use crate::limits::{PLACEMENT_CANDIDATES_MAX, PLACEMENT_LOOKAHEAD_MAX, REASON_MAX_BYTES};
 use crate::placement::budget::Budget;
 use crate::placement::candidates::Order;
@@ -158,6 +158,7 @@ fn find_victims(
         )
     };
 
+    let may_end = |held: &Allocation| eligible.includes(held) || state.will_replace(head, held);
     let search = QueueSearch::of(state, head);
     let find = |spread: Option<&Spread>, budget: &mut Budget| {
         let names = |claim, budget: &mut _| -> Names<'_> {
@@ -166,9 +167,9 @@ fn find_victims(
         };
         let servers_on =
             |worker: &_| spread.map_or(0, |own| own.servers_on(&head.claims[0], worker));
-        least_loss(search, names, |held| eligible.includes(held), servers_on, budget).ok_or(())
+        least_loss(search, names, may_end, servers_on, budget).ok_or(())
     };
-    let spread = search.spread().filter(|_| state.feature_level >= GUARDS_LEVEL);
+    let spread = search.spread().filter(|_| state.feature_level >= ROLLOUTS_LEVEL);
     let Clearance { places, holders } = spread::with_fallback(spread, budget, find).ok()?;
 
     let gangs = holders.iter().filter_map(|held| held.preemptible_gang()).dedup();

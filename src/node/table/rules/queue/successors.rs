@@ -41,7 +41,7 @@ use std::sync::Arc;
 use crate::command::arguments::Succession;
 use crate::command::outcome::Outcome;
 use crate::command::refusal::Refusal;
-use crate::levels::GUARDS_LEVEL;
+use crate::levels::ROLLOUTS_LEVEL;
 use crate::limits::PLACEHOLDER_TURN_MS;
 use crate::placement::budget::Budget;
 use crate::placement::claimant::QueueSearch;
@@ -139,7 +139,7 @@ impl Change<'_> {
         if is_ordinary_head && !request.preemptible && request.priority == to.options.priority {
             to.order_key = request.order_key();
         }
-        if self.state.feature_level >= GUARDS_LEVEL {
+        if self.state.feature_level >= ROLLOUTS_LEVEL {
             for slot in self.state.vacancies_for(&request).map(|own| own.key()).collect::<Vec<_>>()
             {
                 self.forfeit_vacancy(&slot);
@@ -194,7 +194,7 @@ impl Change<'_> {
     /// The end of a turn that begins now.
     fn end_of_turn(&self) -> Option<Millis> {
         let end = Millis(self.state.clock.now.0 + PLACEHOLDER_TURN_MS);
-        (self.state.feature_level >= GUARDS_LEVEL).then_some(end)
+        (self.state.feature_level >= ROLLOUTS_LEVEL).then_some(end)
     }
 
     fn set_turn_end(&mut self, head: &Request, turn_ends: Option<Millis>) {
@@ -278,7 +278,7 @@ fn find_place(
     let now = state.clock.now;
     let vacancy = Arc::new(Vacancy { ended: old.clone(), since: now, until: now });
     if state.is_in_service(old)
-        && let Some(places) = search.fit_in_vacancies(&[vacancy], budget)
+        && let Some(places) = search.fit_as_restart(&[vacancy], budget)
     {
         return Ok(places);
     }
