@@ -209,7 +209,11 @@ impl Planner<'_> {
 
         for server in starting(self).iter().take(TRIALS_MAX) {
             match self.fits_after_stop(template, server) {
-                Ok(true) => _ = self.stop(server),
+                Ok(true) => {
+                    // The request for its slot makes a placeholder unnecessary.
+                    (self.successor_lacks_place, self.successor_lacks_quota) = (false, false);
+                    self.stop(server);
+                }
                 Ok(false) => self.obstacles.push(Obstacle::no_place(server)),
                 Err(refusal) => self.obstacles.push(Obstacle::refused(&refusal)),
             }
@@ -440,7 +444,7 @@ impl Planner<'_> {
     }
 
     /// Keeps a placeholder in the queue while a successor lacks a place, and no request for an
-    /// extra server competes for that place. A placeholder also keeps the quota for a larger version.
+    /// extra server competes for that place. It also keeps the quota for a larger version.
     fn update_placeholder(&mut self) {
         let waiting = &self.roster.waiting;
         let is_for_place = self.successor_lacks_place

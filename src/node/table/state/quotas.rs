@@ -4,7 +4,7 @@
 //! enough quota for earlier heads of its owner: the first one that is over each limit, and all that
 //! have reservations. For example, with a quota of 4 GPUs, 1 held and a head that waits for 4, a
 //! later request for 1 GPU waits too. Otherwise small jobs could keep the quota in use and starve
-//! the large one. A head that waits for the owner's own servers is the exception (`server_quota.rs`).
+//! the large one. A head that waits for the owner's servers is an exception (`server_quota.rs`).
 //!
 //! A claim that replaces a server needs quota only if it is larger. The old server is either
 //! unreachable (`exemptions.rs`), or is stopped for it (`rules/queue/successors.rs`).

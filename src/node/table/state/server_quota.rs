@@ -1,5 +1,5 @@
-//! The part of a quota that the servers of `Reconcile` hold. They do not end like jobs, so a request
-//! gains nothing by keeping the rest of the quota while they are in its way.
+//! The part of a quota that the servers of `Reconcile` hold. They do not end like jobs, so a
+//! request gains nothing by keeping the rest of the quota while they are in its way.
 //!
 //! # Example
 //!

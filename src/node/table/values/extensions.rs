@@ -97,7 +97,7 @@ extensions! {
         1 => is_successor: bool, since SERVICES_LEVEL;
         2 => is_placeholder: bool, since SERVICES_LEVEL;
         3 => is_move: bool, since SERVICES_LEVEL;
-        /// The cluster clock until which a placeholder keeps its free place. Only the table sets it.
+        /// The cluster clock until which a placeholder keeps its free place (`successors.rs`).
         4 => turn_ends: Millis, since ROLLOUTS_LEVEL;
     }
 }
@@ -116,7 +116,7 @@ extensions! {
         /// The quota does not count the allocation while its worker is lost (`exemptions.rs`).
         4 => is_exempt: bool, since SERVICES_LEVEL;
         5 => fallback: Arc<Fallback>, since ROLLOUTS_LEVEL;
-        /// The cluster clock until which it may keep its owner above a quota (`quota_deadlines.rs`).
+        /// The cluster clock until which it may exceed a quota (`quota_deadlines.rs`).
         6 => quota_deadline: Millis, since ROLLOUTS_LEVEL;
     }
 }

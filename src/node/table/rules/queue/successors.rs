@@ -178,8 +178,8 @@ impl Change<'_> {
         true
     }
 
-    /// Starts the time for which a placeholder keeps its free place, or ends it. The owner can renew
-    /// the lease of the placeholder, so that is no limit.
+    /// Starts the time for which a placeholder keeps its free place, or ends it. The owner can
+    /// renew the lease of the placeholder, so that is no limit.
     fn limit_turn(&mut self, head: &Arc<Request>) {
         match head.extensions.turn_ends {
             None => self.set_turn_end(head, self.end_of_turn()),
