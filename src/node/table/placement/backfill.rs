@@ -30,7 +30,7 @@ use itertools::Itertools as _;
 use super::budget::Budget;
 use crate::levels::ROLLOUTS_LEVEL;
 use crate::state::State;
-use crate::state::servers::{RECONCILED_LABEL, is_same_service};
+use crate::state::servers::is_same_service;
 use crate::state::worker::Worker;
 use crate::values::allocation::Allocation;
 use crate::values::claim::Claim;
@@ -85,7 +85,7 @@ impl State {
     }
 
     fn may_end_within(&self, held: &Allocation, within: Millis) -> bool {
-        let stays = self.is_server(held) && held.claim.labels.get(RECONCILED_LABEL).is_some();
+        let stays = self.is_server(held) && held.is_reconciled();
         let is_young = self.clock.now.since(held.grant.clock) < within && !stays;
         let ends = self.remaining(held).is_some_and(|remaining| remaining <= within);
         !held.overdue
@@ -104,7 +104,7 @@ impl State {
     }
 
     fn is_server(&self, held: &Allocation) -> bool {
-        self.feature_level >= ROLLOUTS_LEVEL && held.claim.slot.is_some()
+        self.feature_level >= ROLLOUTS_LEVEL && (held.claim.slot.is_some() || held.is_reconciled())
     }
 
     /// Whether the head is a placeholder whose successor can get the place of this server. A

@@ -34,6 +34,7 @@
 //! somebody. Every search is limited, and a refusal names the limit that has ended it. All replicas
 //! must choose the same worker, so the code uses integers only.
 
+mod at_quota;
 mod backfill;
 pub(crate) mod budget;
 pub(crate) mod candidates;

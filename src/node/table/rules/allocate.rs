@@ -329,6 +329,7 @@ impl Change<'_> {
         self.stop_replaced(&allocation);
         if has_competed {
             self.displace(&allocation, to.order_key);
+            self.limit_excess_of(&allocation);
         }
         allocation
     }

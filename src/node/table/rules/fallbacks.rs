@@ -96,6 +96,6 @@ impl Change<'_> {
         self.work += 1;
         self.update_standings(&before);
         self.schedule_around(&before);
-        self.state.schedule_quota(&before.owner);
+        self.state.schedule_quota_after(&before);
     }
 }

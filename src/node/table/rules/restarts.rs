@@ -312,7 +312,7 @@ impl Change<'_> {
     }
 
     /// Ends a vacancy without a restart. For the queue, this is the end of a job.
-    pub(super) fn forfeit_vacancy(&mut self, slot: &OwnedSlot) {
+    pub(crate) fn forfeit_vacancy(&mut self, slot: &OwnedSlot) {
         if let Some(vacancy) = self.end_vacancy(slot) {
             self.record_end(&vacancy.ended);
         }
@@ -323,7 +323,7 @@ impl Change<'_> {
         let vacancy = self.state.take_vacancy(slot)?;
         self.update_standings(&vacancy.ended);
         self.schedule_around(&vacancy.ended);
-        self.state.schedule_quota(&vacancy.ended.owner);
+        self.state.schedule_quota_after(&vacancy.ended);
         Some(vacancy)
     }
 }

@@ -70,6 +70,7 @@ impl From<RequestKind> for RequestExtensions {
             is_successor: (kind == RequestKind::Successor).then_some(true),
             is_placeholder: kind.is_placeholder().then_some(true),
             is_move: kind.is_move().then_some(true),
+            turn_ends: None,
         }
     }
 }
@@ -158,6 +159,9 @@ pub enum Status {
     /// request takes only resources that are free.
     AwaitsOutgoing,
     Guaranteed(Arc<Guarantee>),
+    /// The owner's servers of `Reconcile` leave too little of its quota. Unlike a request that is
+    /// `OverQuota`, this one keeps none from later requests (`state/server_quota.rs`).
+    BlockedByServers,
 }
 
 /// The place that a request gets once the server that it replaces has ended (`successors.rs`).
@@ -269,8 +273,15 @@ impl Request {
         match &self.status {
             Status::Reserved(reservation) => Some(reservation),
             Status::Guaranteed(guarantee) => Some(&guarantee.reservation),
-            Status::Waiting | Status::OverQuota(_) | Status::AwaitsOutgoing => None,
+            Status::Waiting
+            | Status::OverQuota(_)
+            | Status::AwaitsOutgoing
+            | Status::BlockedByServers => None,
         }
+    }
+
+    pub fn is_over_quota(&self) -> bool {
+        matches!(self.status, Status::OverQuota(_) | Status::BlockedByServers)
     }
 
     pub fn guarantee(&self) -> Option<&Guarantee> {
@@ -374,7 +385,8 @@ fn needs(claim: &Arc<Claim>) -> impl Encode + PartialEq {
 /// Computes the shape of a request.
 pub(crate) fn shape(claims: &[Arc<Claim>], options: RequestOptions) -> Shape {
     // A new extension does not compile until it is hashed or ignored here.
-    let RequestExtensions { is_successor: _, is_placeholder: _, is_move: _ } = options.extensions;
+    let RequestExtensions { is_successor: _, is_placeholder: _, is_move: _, turn_ends: _ } =
+        options.extensions;
     let mut hasher = Hasher::default();
     if options.kind().has_own_line() {
         hasher.add(&claims[0].name);
