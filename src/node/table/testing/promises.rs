@@ -220,9 +220,7 @@ fn is_old(state: &State, head: &Request, held: &Allocation, for_ms: u64) -> bool
 
 /// Whether the holder counts as old from its start.
 fn is_reconciled(state: &State, held: &Allocation) -> bool {
-    state.feature_level >= ROLLOUTS_LEVEL
-        && held.claim.slot.is_some()
-        && held.claim.labels.get(RECONCILED_LABEL).is_some()
+    state.feature_level >= ROLLOUTS_LEVEL && held.is_reconciled()
 }
 
 /// Whether no priority justifies a reservation behind the holder, once it is old.

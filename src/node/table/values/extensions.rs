@@ -115,9 +115,9 @@ extensions! {
         3 => operator_time: Millis, since FEATURE_LEVEL_MIN;
         /// The quota does not count the allocation while its worker is lost (`exemptions.rs`).
         4 => is_exempt: bool, since SERVICES_LEVEL;
-        5 => fallback: Arc<Fallback>, since ROLLOUTS_LEVEL;
         /// The cluster clock until which it may exceed a quota (`quota_deadlines.rs`).
-        6 => quota_deadline: Millis, since ROLLOUTS_LEVEL;
+        5 => quota_deadline: Millis, since ROLLOUTS_LEVEL;
+        6 => fallback: Arc<Fallback>, since ROLLOUTS_LEVEL;
     }
 }
 
