@@ -141,9 +141,11 @@ pub(crate) struct Assessment {
     pub proven_on: BTreeSet<WorkerName>,
     /// The workers of the servers that are changing or shutting down.
     changing_on: BTreeSet<WorkerName>,
-    /// A server is leaving a draining worker, or one is new elsewhere and not crash-looping. Unlike
-    /// a change, this ends even if the new server never settles.
-    is_moving: bool,
+    /// A server is shutting down on a draining worker.
+    is_leaving_drain: bool,
+    /// A server on another worker is new, and not crash-looping. Unlike a change, this ends even if
+    /// that server never settles.
+    has_new_server: bool,
     /// The only worker on which starts of the caller's version have recently failed.
     broken_worker: Option<WorkerName>,
     /// A replacement may never serve, because its version has only failed, or the calls have
@@ -176,10 +178,9 @@ impl Assessment {
         let has_arrived = |member: &Member| {
             member.is_new && !member.is_crash_looping && !member.server.is_on_draining_worker()
         };
-        let is_moving = leaving.iter().any(|server| server.is_on_draining_worker())
-            || members.iter().any(has_arrived);
         Assessment {
-            is_moving,
+            is_leaving_drain: leaving.iter().any(|server| server.is_on_draining_worker()),
+            has_new_server: members.iter().any(has_arrived),
             is_replacement_doubtful: has_only_failed || memory.calls.recent_pause().is_some(),
             count: memory.calls.count(),
             budget: memory.calls.budget(),
@@ -262,7 +263,9 @@ impl Assessment {
             AllocationStatus::Starting => true,
             // The extra server already holds the place to which this one moves.
             AllocationStatus::Unhealthy if member.server.is_on_draining_worker() => {
-                others_suffice || self.is_given_up(member)
+                others_suffice
+                    || self.is_due(member)
+                    || self.is_given_up(member) && !self.is_leaving_drain
             }
             AllocationStatus::Unhealthy => others_suffice || self.is_due(member),
             // The server may still work.
@@ -358,10 +361,12 @@ impl Assessment {
 
         let has_good_server = || self.members.iter().any(|other| other.is_proven && !other.must_go);
         let broken_worker = self.broken_worker.as_ref().filter(|worker| *worker != member.worker());
-        self.changing_on.iter().all(|worker| Some(worker) == broken_worker)
-            || !self.may_be_overloaded()
-            || member.must_go && has_good_server()
-            || member.server.is_on_draining_worker() && !self.is_moving
+        let has_turn = if member.server.is_on_draining_worker() {
+            !self.is_leaving_drain && !self.has_new_server
+        } else {
+            self.changing_on.iter().all(|worker| Some(worker) == broken_worker)
+        };
+        has_turn || !self.may_be_overloaded() || member.must_go && has_good_server()
     }
 
     /// A server that must go needs no time to recover, unless its replacement may never serve.

@@ -12,6 +12,7 @@ use rand::seq::IndexedRandom as _;
 use super::program::Fault;
 use super::random::{for_each_seed, with_any_budget};
 use super::world::{self, Job, World};
+use crate::Service;
 
 const MIN_READY: Duration = Duration::from_secs(10);
 
@@ -108,6 +109,9 @@ fn failing_servers_are_drained_one_at_a_time() {
             set_quota(&mut world, count);
         }
 
+        // With this `min_ready`, each of the faults keeps all replacements from being proven.
+        let service = (*world.replicas["llm"].call.service).clone();
+        world.set_replica("llm", "ann", Service { min_ready: Duration::from_secs(60), ..service });
         let faults = [Fault::Hangs, Fault::Flaps, Fault::FailsChecks(1), Fault::CrashesLater];
         world.faults.insert("v1".into(), *faults.choose(rng).unwrap());
         for name in world.running() {
@@ -115,10 +119,10 @@ fn failing_servers_are_drained_one_at_a_time() {
             world.set_hung(&name, true);
         }
         world.add_worker("w2", 5, 24);
-        wait(&mut world, rng.random_range(0..40));
+        wait(&mut world, rng.random_range(0..100));
 
         world.apply(&make::phase("w1", WorkerPhase::Draining));
-        wait_until(&mut world, 90 * u64::from(count), |world| {
+        wait_until(&mut world, 150 * u64::from(count), |world| {
             let stopping = world.state.leaving().filter(|held| held.worker.as_str() == "w1");
             assert!(stopping.count() <= 1, "{}", world.timeline.join("\n"));
             servers_on(world, "w1") == 0
