@@ -114,6 +114,7 @@ fn failing_servers_are_drained_one_at_a_time() {
         world.set_replica("llm", "ann", Service { min_ready: Duration::from_secs(60), ..service });
         let faults = [Fault::Hangs, Fault::Flaps, Fault::FailsChecks(1), Fault::CrashesLater];
         world.faults.insert("v1".into(), *faults.choose(rng).unwrap());
+        world.faults.insert("w1".into(), Fault::Hangs);
         for name in world.running() {
             world.program(&name).own_fault = Some(Fault::Hangs);
             world.set_hung(&name, true);
