@@ -631,9 +631,12 @@ impl Step<'_> {
 
         let is_justified = match self.command {
             Command::Tick { .. } => {
-                let age = self.after.clock().now.since(held.grant.clock);
+                // With the GPU of another slot, the time counts from the start of that one's limit.
+                let start = |limit: TimeLimit| held.grant.clock.min(limit.starts);
+                let is_over =
+                    |limit: TimeLimit| self.after.clock().now.since(start(limit)) >= limit.time;
                 let is_due = |deadline| deadline <= self.after.clock().now;
-                held.limit.is_some_and(|limit| age >= limit.time)
+                held.limit.is_some_and(is_over)
                     || held.extensions.quota_deadline.is_some_and(is_due)
             }
             Command::StopIdle { request, idle, .. } => {

@@ -286,7 +286,8 @@ fn any_op_with_services() -> impl Strategy<Value = Op> {
             .prop_map(|(n, more, time)| Op::Grow(n, more, time)),
         8 => (0..64_usize).prop_map(Op::RollOut),
         10 => (0..64_usize, 0..=2_u32).prop_map(|(n, more)| Op::Replace(n, more)),
-        15 => (0..64_usize, 1..=3_u32, prop::bool::weighted(0.2)).prop_map(|(n, gpus, waits)| Op::Deploy(n, gpus, waits)),
+        15 => (0..64_usize, 1..=3_u32, prop::bool::weighted(0.2))
+            .prop_map(|(n, gpus, waits)| Op::Deploy(n, gpus, waits)),
         3 => (1..=2_u32, any::<bool>()).prop_map(|(gpus, moves)| Op::Placeholder(gpus, moves)),
         12 => (0..64_usize, any::<bool>()).prop_map(|(n, waits)| Op::Shorten(n, waits)),
         3 => (0..64_usize, any::<bool>()).prop_map(|(n, releases)| Op::Retire(n, releases)),
