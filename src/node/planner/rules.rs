@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_table::{
-    AllocationStatus, Claim, InstanceName, LeaseId, Refusal, Request, RequestExtensions,
+    AllocationStatus, Claim, InstanceName, LeaseId, ROLLOUTS_LEVEL, Refusal, Request, RequestKind,
     SERVICES_LEVEL, State, limits,
 };
 
-use crate::assessment::Assessment;
+use crate::assessment::{Assessment, Member};
 use crate::draft::{Draft, Steps, Unwanted};
 use crate::evidence::Evidence;
 use crate::failed_starts::Avoid;
 use crate::memory::Memory;
 use crate::obstacle::Obstacle;
 use crate::revoked::server_of_revoked_token;
-use crate::servers::{Roster, Server, is_over_quota, slot_of};
+use crate::servers::{Roster, Server, slot_of};
 use crate::service::{Call, Template, as_alternative};
 
 /// A call begins no further step once it has this many. The next call continues.
@@ -58,11 +58,13 @@ pub fn plan(
         assessment,
         obstacles: Vec::new(),
         successor_lacks_place: false,
+        successor_lacks_quota: false,
     };
 
     // Until each replica has called, one of them may still want a server that looks surplus.
     let has_seen_all_replicas = planner.memory.calls.has_seen_all_replicas();
     planner.stop_useless();
+    planner.end_fallbacks();
     if has_seen_all_replicas {
         planner.withdraw_unwanted();
         planner.stop_surplus();
@@ -70,6 +72,7 @@ pub fn plan(
     if let Some(template) = &service.template
         && server_of_revoked_token(state, call, planner.memory, evidence).is_none()
     {
+        planner.replace_starting(template);
         planner.request_missing(template);
         if has_seen_all_replicas {
             planner.replace(template);
@@ -96,6 +99,7 @@ struct Planner<'a> {
     obstacles: Vec<Obstacle>,
     /// The last replacement in place was refused only because no place is free.
     successor_lacks_place: bool,
+    successor_lacks_quota: bool,
 }
 
 impl Planner<'_> {
@@ -107,7 +111,9 @@ impl Planner<'_> {
             calls.has_seen_all_replicas() && self.assessment.has_available(self.assessment.count);
         let is_useless = |server: &&Server| match server.status {
             _ if server.is_dead() => true,
-            AllocationStatus::Starting => calls.is_outdated(&server.held.claim),
+            AllocationStatus::Starting => {
+                calls.is_outdated(&server.held.claim) && !server.may_finish_start()
+            }
             // If the service needs a replacement, that starts in the same slot. The table then
             // stops the unreachable server.
             AllocationStatus::Unreachable => has_enough && !server.is_replaced,
@@ -120,6 +126,20 @@ impl Planner<'_> {
         };
         for server in self.roster.servers.iter().filter(is_useless).cloned().collect_vec() {
             self.stop(&server);
+        }
+    }
+
+    /// Gives up the places that the table has kept for a rollback, once their new servers are
+    /// proven.
+    fn end_fallbacks(&mut self) {
+        let proven = self.assessment.members.iter().filter(|member| member.is_proven);
+        let servers = proven.map(|member| &member.server.held);
+        let wanted = servers.filter(|held| self.call.service.has_version(&held.claim));
+        for fallback in wanted.filter_map(|held| held.fallback()).cloned().collect_vec() {
+            if self.draft.state.allocation(fallback.name()).is_none() {
+                let reason = "its replacement is proven";
+                self.step(|_, draft| draft.stop(fallback.name(), fallback.token, reason, true));
+            }
         }
     }
 
@@ -161,7 +181,7 @@ impl Planner<'_> {
     /// Whether the request waits for the quota that a crash-looping server uses. After the next
     /// crash, it would get that quota first, and that server could not restart in another place.
     fn competes_for_quota(&self, request: &Request) -> bool {
-        is_over_quota(request) && self.assessment.crash_looping() > 0
+        request.is_over_quota() && self.assessment.crash_looping() > 0
     }
 
     fn stop_surplus(&mut self) {
@@ -174,10 +194,67 @@ impl Planner<'_> {
 
     // Rule 3.
 
+    /// Stops the outdated servers that still start, but only if the wanted claim then fits.
+    /// Otherwise the service would give their places away, and a rollback would find none.
+    fn replace_starting(&mut self, template: &Template) {
+        let starting = |planner: &Self| planner.assessment.outdated_starts().cloned().collect_vec();
+
+        // The successor of an extra server would be another extra server, which needs no guarantee.
+        while self.can_step() && self.assessment.extras() == 0 {
+            let servers = starting(self);
+            if servers.is_empty() || !self.replace_in_place(template, &servers) {
+                break;
+            }
+        }
+
+        for server in starting(self).iter().take(TRIALS_MAX) {
+            match self.fits_after_stop(template, server) {
+                Ok(true) => {
+                    // The request for its slot makes a placeholder unnecessary.
+                    (self.successor_lacks_place, self.successor_lacks_quota) = (false, false);
+                    self.stop(server);
+                }
+                Ok(false) => self.obstacles.push(Obstacle::no_place(server)),
+                Err(refusal) => self.obstacles.push(Obstacle::refused(&refusal)),
+            }
+        }
+    }
+
+    /// Whether the wanted claim would get a place after the exit of this server, possibly by
+    /// preemption. After the exit of an extra server, it may also get that of an old one.
+    fn fits_after_stop(&self, template: &Template, server: &Server) -> Result<bool, Refusal> {
+        let held = &server.held;
+        let mut later = self.draft.clone();
+        later.stop(held.name(), held.token, "outdated", false)?;
+        later.state = later.after_exit(held)?;
+
+        let claim = |server: &Server| {
+            self.claim_avoiding(template, &self.slot_after(server), Avoid::Nothing)
+        };
+        let name = claim(server).name;
+        later.queue(claim(server), RequestKind::Ordinary)?;
+        let Some(request) = later.state.request(&name) else { return Ok(true) };
+        if request.reservation().is_some_and(|reservation| reservation.is_hard) {
+            return Ok(true);
+        }
+
+        let can_replace = |old: &Server| {
+            later.clone().replace(&old.held, "outdated", claim(old), Some(request)).is_ok()
+        };
+        let mut old = self.assessment.old_servers().take(TRIALS_MAX);
+        Ok(self.assessment.extras() > 0 && old.any(can_replace))
+    }
+
+    /// The slot for the successor of a server. A restore can leave a server without one.
+    fn slot_after(&self, server: &Server) -> InstanceName {
+        let slot = server.held.claim.slot.clone();
+        slot.unwrap_or_else(|| self.roster.unused_slot(&self.draft.state, self.call))
+    }
+
     fn request_missing(&mut self, template: &Template) {
         for slot in self.open_slots(self.assessment.missing()) {
-            let extensions = self.extensions_instead_of(self.roster.unreachable_in(&slot));
-            if !self.request(template, &slot, extensions) {
+            let kind = self.kind_instead_of(self.roster.unreachable_in(&slot));
+            if !self.request(template, &slot, kind) {
                 return;
             }
         }
@@ -193,7 +270,7 @@ impl Planner<'_> {
         if assessment.missing() == 0 && assessment.crash_looping() == 0 {
             let for_old = assessment.old_to_replace().min(assessment.surge_left());
             for slot in self.open_slots(assessment.failing_to_replace().max(for_old)) {
-                self.request(template, &slot, self.extensions_of_replacement());
+                self.request(template, &slot, self.kind_of_replacement());
             }
         }
     }
@@ -297,10 +374,15 @@ impl Planner<'_> {
             match self.try_in_place(template, server) {
                 Ok(Some(draft)) => {
                     (self.memory.next_candidate, self.successor_lacks_place) = (0, false);
+                    self.successor_lacks_quota = false;
                     self.set_draft(draft);
                     return true;
                 }
                 Err(Refusal::NoPlaceForSuccessor { .. }) => self.successor_lacks_place = true,
+                Err(refusal @ Refusal::OverQuota(_)) => {
+                    self.successor_lacks_quota = true;
+                    self.obstacles.push(Obstacle::refused(&refusal));
+                }
                 Ok(None) | Err(_) => {}
             }
         }
@@ -313,16 +395,30 @@ impl Planner<'_> {
     /// if the successor would not be granted after the server's exit, for example because a request
     /// of a higher priority waits for the place.
     fn try_in_place(&self, template: &Template, server: &Server) -> Result<Option<Draft>, Refusal> {
+        let result = self.try_avoiding(template, server, Avoid::UnprovenWorkers);
+
+        // In an overload, each start fails, so a drain would find no worker for a failing server.
+        let takes_any_place = server.is_on_draining_worker() && !server.is_active();
+        if takes_any_place && !matches!(result, Ok(Some(_))) {
+            return self.try_avoiding(template, server, Avoid::Nothing);
+        }
+        result
+    }
+
+    fn try_avoiding(
+        &self,
+        template: &Template,
+        server: &Server,
+        avoid: Avoid,
+    ) -> Result<Option<Draft>, Refusal> {
         // Without its `run`, a server does not end when it is asked to.
         let held = &server.held;
         if !held.is_supervised() {
             return Ok(None);
         }
 
-        // A restore can leave a server without a slot.
-        let slot = held.claim.slot.clone();
-        let slot = slot.unwrap_or_else(|| self.roster.unused_slot(&self.draft.state, self.call));
-        let mut claim = self.claim_avoiding(template, &slot, Avoid::UnprovenWorkers);
+        let slot = self.slot_after(server);
+        let mut claim = self.claim_avoiding(template, &slot, avoid);
         // An unhealthy server may be a failed start itself. If it could not restart on its own
         // worker, the next trial would stop another server.
         if !server.is_active() && !template.claim.exclusions.contains_key(&held.worker) {
@@ -348,11 +444,15 @@ impl Planner<'_> {
     }
 
     /// Keeps a placeholder in the queue while a successor lacks a place, and no request for an
-    /// extra server competes for one.
+    /// extra server competes for that place. It also keeps the quota for a larger version.
     fn update_placeholder(&mut self) {
         let waiting = &self.roster.waiting;
-        let is_needed = self.successor_lacks_place
-            && (waiting.is_empty() || waiting.iter().any(|request| is_over_quota(request)));
+        let is_for_place = self.successor_lacks_place
+            && (waiting.is_empty()
+                || waiting.iter().any(|request| request.is_over_quota())
+                || self.may_need_old_place());
+        let is_needed = is_for_place || self.successor_lacks_quota;
+        let is_useful = |request: &Arc<Request>| is_for_place || request.is_over_quota();
         let template = self.call.service.template.as_ref().filter(|_| is_needed);
         let slot = self.call.placeholder_slot();
         let wanted = template.map(|own| self.claim_avoiding(own, &slot, Avoid::UnprovenWorkers));
@@ -360,6 +460,7 @@ impl Planner<'_> {
         if let Some(request) = self.roster.placeholder.clone() {
             let is_current = |claim: &Claim| claim.exclusions == request.claims[0].exclusions;
             if wanted.as_ref().is_some_and(is_current)
+                && is_useful(&request)
                 && !self.memory.calls.is_outdated_request(&request)
             {
                 return;
@@ -369,29 +470,39 @@ impl Planner<'_> {
 
         // The claim is refused if the cluster has no such place. The progress already says so.
         if let Some(claim) = wanted.filter(|_| self.can_step()) {
-            let extensions = RequestExtensions {
-                is_placeholder: Some(true),
-                ..self.extensions_of_replacement()
-            };
-            let _ = self.try_step(|_, draft| draft.queue(claim, extensions));
+            let kind = RequestKind::Placeholder { is_move: self.kind_of_replacement().is_move() };
+            let (mut draft, name) = (self.draft.clone(), claim.name.clone());
+            if draft.queue(claim, kind).is_ok() && draft.state.request(&name).is_some_and(is_useful)
+            {
+                self.set_draft(draft);
+            }
         }
     }
 
-    fn extensions_of_replacement(&self) -> RequestExtensions {
+    /// Whether the rollout may depend on a reservation behind an outdated server. The request for
+    /// an extra server gets none there, because that server cannot stop before its grant.
+    fn may_need_old_place(&self) -> bool {
+        let is_reserving = |request: &Arc<Request>| request.reservation().is_some();
+        self.draft.state.feature_level >= ROLLOUTS_LEVEL
+            && self.assessment.members.iter().any(|Member { server, .. }| {
+                !server.is_on_draining_worker() && self.memory.calls.is_outdated(&server.held.claim)
+            })
+            && (self.roster.placeholder.as_ref().is_some_and(is_reserving)
+                || !self.roster.waiting.iter().any(is_reserving))
+    }
+
+    fn kind_of_replacement(&self) -> RequestKind {
         let draining = self.roster.counted().filter(|server| server.is_on_draining_worker());
-        self.extensions_instead_of(draining)
+        self.kind_instead_of(draining)
     }
 
     /// Marks a request as a move if it has the size of one of these servers, which must leave their
     /// workers. The queue then ignores how many GPUs its owner holds.
-    fn extensions_instead_of<'a>(
-        &self,
-        leaving: impl IntoIterator<Item = &'a Server>,
-    ) -> RequestExtensions {
+    fn kind_instead_of<'a>(&self, leaving: impl IntoIterator<Item = &'a Server>) -> RequestKind {
         let gpus = self.call.service.template.as_ref().map(|own| &own.claim.gpus);
         let is_move = self.draft.state.feature_level >= SERVICES_LEVEL
             && leaving.into_iter().any(|server| Some(&server.held.claim.gpus) == gpus);
-        RequestExtensions { is_move: is_move.then_some(true), ..RequestExtensions::default() }
+        if is_move { RequestKind::Move } else { RequestKind::Ordinary }
     }
 
     // Rule 5.
@@ -407,7 +518,7 @@ impl Planner<'_> {
             // The claim is refused if the cluster has no other place.
             let (mut draft, name) = (self.draft.clone(), claim.name.clone());
             if !self.can_step()
-                || draft.queue(claim, RequestExtensions::default()).is_err()
+                || draft.queue(claim, RequestKind::Ordinary).is_err()
                 || draft
                     .state
                     .request(&name)
@@ -478,19 +589,14 @@ impl Planner<'_> {
 
     /// Requests a server for the slot. It waits in the queue if it fits nowhere. Returns whether
     /// the slot now has a grant or a request.
-    fn request(
-        &mut self,
-        template: &Template,
-        slot: &InstanceName,
-        extensions: RequestExtensions,
-    ) -> bool {
+    fn request(&mut self, template: &Template, slot: &InstanceName, kind: RequestKind) -> bool {
         let claim_now = |planner: &Self, draft: &mut Draft| {
             planner.claim_now(draft, template, slot, Avoid::Nothing)
         };
         let Some(waiting) = self.roster.request_for(slot) else {
             return self.step(|planner, draft| {
                 let claim = planner.claim_avoiding(template, slot, Avoid::Nothing);
-                claim_now(planner, draft).or_else(|_| draft.queue(claim, extensions))
+                claim_now(planner, draft).or_else(|_| draft.queue(claim, kind))
             });
         };
 

@@ -140,8 +140,8 @@ pub(crate) fn watch_event(
         Event::RequestChanged(request) => {
             let status = match request.status {
                 table::Status::Waiting => "waiting",
-                table::Status::OverQuota(_) => "over quota",
-                table::Status::AwaitsPredecessor | table::Status::Guaranteed(_) => {
+                table::Status::OverQuota(_) | table::Status::BlockedByServers => "over quota",
+                table::Status::AwaitsOutgoing | table::Status::Guaranteed(_) => {
                     "awaits its predecessor"
                 }
                 table::Status::Reserved(_) => "reserved",

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 
 use super::budget::{Budget, COPY_STEPS};
-use super::queue_search::QueueSearch;
+use super::claimant::{QueueSearch, Rank};
 use super::worker_search::fits;
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::HeldGpu;
@@ -16,12 +16,12 @@ use crate::values::counted_resources::Counted;
 use crate::values::place::Place;
 use crate::values::quota::Limit;
 use crate::values::request::OrderKey;
-use crate::values::vacancy::Vacancy;
+use crate::values::vacancy::{Vacancy, covers};
 
 impl QueueSearch<'_> {
-    /// Finds a place for each claim within its vacancy. `own` has the vacancies in the order of the
-    /// claims, and the table must be without them.
-    pub(crate) fn fit_in_vacancies(
+    /// Finds a place for each claim within its vacancy, or for a single one within its fallback.
+    /// `own` has the vacancies in the order of the claims, and the table must be without them.
+    pub(crate) fn fit_as_restart(
         self,
         own: &[Arc<Vacancy>],
         budget: &mut Budget,
@@ -29,6 +29,19 @@ impl QueueSearch<'_> {
         if self.exceeds_quota(own) {
             return None;
         }
+        self.fit_in_vacancies(own, budget).or_else(|| self.fit_in_fallback(own, budget))
+    }
+
+    fn fit_in_fallback(self, own: &[Arc<Vacancy>], budget: &mut Budget) -> Option<Vec<Place>> {
+        let ([claim], [vacancy]) = (self.claims, own) else { return None };
+        let fallback = vacancy.ended.fallback()?;
+        // The place was kept at the priority of the server, and a lower one does not lose it.
+        let search = QueueSearch { rank: Rank::Priority(vacancy.ended.priority), ..self };
+        let places = search.fit_in_reservation(&fallback.place, budget)?;
+        covers((&fallback.claim, &fallback.place.gpus), (claim, &places[0].gpus)).then_some(places)
+    }
+
+    fn fit_in_vacancies(self, own: &[Arc<Vacancy>], budget: &mut Budget) -> Option<Vec<Place>> {
         let distinct = self.claims.iter().zip(own).filter(|(claim, _)| claim.distinct_worker);
         let workers = distinct.map(|(_, vacancy)| &vacancy.ended.worker);
         if workers.sorted().tuple_windows().any(|(one, next)| one == next) {
@@ -66,12 +79,13 @@ impl QueueSearch<'_> {
         budget: &mut Budget,
     ) -> Option<Vec<Place>> {
         let (claim, worker) = (&self.claims[0], self.state.worker(&reserved.worker)?);
+        let Rank::Priority(priority) = self.rank else { return None };
         if worker.phase != WorkerPhase::Ready {
             return None;
         }
 
         let ports = reserved.ports.iter().map(|port| port.number).collect();
-        let mut view = self.view_as_first(worker, self.priority?, &ports, budget);
+        let mut view = self.view_as_first(worker, priority, &ports, budget);
         let confined = confine(claim, &reserved.gpus, worker)?;
         let fit = fits(&view, &confined, budget).ok()?.choose(self.state, budget);
         Some(vec![fit.take_from(&mut view, claim)])
@@ -93,7 +107,7 @@ impl QueueSearch<'_> {
         let ended = ended.filter(|ended| ended.worker == worker.name).collect_vec();
         let priority = ended.iter().map(|ended| ended.priority).min().unwrap_or_default();
         let ports = ended.iter().flat_map(|ended| &ended.ports).map(|port| port.number).collect();
-        self.ignoring_vacancies().view_as_first(worker, priority, &ports, budget)
+        QueueSearch { rank: Rank::AboveAll, ..self }.view_as_first(worker, priority, &ports, budget)
     }
 
     /// The worker on which only reservations of a higher priority withhold GPUs, CPUs and memory. A
@@ -109,7 +123,7 @@ impl QueueSearch<'_> {
         let first = QueueSearch { order_key: OrderKey::first_of(priority), time: None, ..self };
         let mut view = first.view(worker, budget).into_owned();
 
-        for number in self.state.reserved_ports(&worker.name) {
+        for number in self.state.ports_of_reservations(&worker.name) {
             budget.add_overhead(1);
             if !own_ports.contains(&number) {
                 view.take_port(&self.claims[0].name, number);

@@ -39,9 +39,10 @@ use itertools::Itertools as _;
 
 use super::change::Change;
 use crate::command::outcome::Event;
-use crate::levels::SERVICES_LEVEL;
+use crate::command::refusal::Refusal;
+use crate::levels::{ROLLOUTS_LEVEL, SERVICES_LEVEL};
 use crate::limits::{EXPIRIES_PER_TICK_MAX, VACANCY_TTL_MS};
-use crate::placement::decision::Grantee;
+use crate::placement::decision::{Decision, Entitlement, Grantee, Placed};
 use crate::state::State;
 use crate::values::allocation::{Allocation, HeldGpu, ReleaseReason};
 use crate::values::claim::Claim;
@@ -102,7 +103,7 @@ impl Change<'_> {
     /// Runs `step` on the table without the vacancies that these claims would fill, so that a
     /// restart competes with its own vacancy neither for resources nor for the quota. A new arrival
     /// gets a new time limit, so it may use the vacancy of its slot only if no request waits.
-    pub(super) fn without_own_vacancies<T>(
+    pub(super) fn as_seen_by<T>(
         &mut self,
         to: &Grantee,
         claims: &[Arc<Claim>],
@@ -126,26 +127,78 @@ impl Change<'_> {
         result
     }
 
+    /// Places new claims in the vacancies of their slots. If they do not fit there, they compete
+    /// like any others with `place_as_new`, but may use those vacancies too.
+    pub(super) fn restart_or_else(
+        &mut self,
+        claims: &[Arc<Claim>],
+        to: &Grantee,
+        place_as_new: impl FnOnce(&mut Self) -> Result<Placed, Refusal>,
+    ) -> Result<Placed, Refusal> {
+        if let Some(places) = self.find_restart(claims, to) {
+            self.check_lease(to.options.wait, 0)?;
+            self.check_leases(claims)?;
+            return Ok(Placed::Now(Decision::from_places(places, Entitlement::Kept)));
+        }
+
+        // A claim outside the slots must not get their places by joining the gang.
+        let is_gang = claims.len() > 1;
+        let has_only_slots = claims.iter().all(|claim| claim.slot.is_some());
+        if is_gang && !(has_only_slots && self.state.feature_level >= ROLLOUTS_LEVEL) {
+            return place_as_new(self);
+        }
+
+        self.as_seen_by(to, claims, |change, own| match place_as_new(change)? {
+            // A member can get the place of another one, and with it the time limit. The plan of a
+            // gang contains a copy of this table, which lacks the vacancies, so only its places are
+            // used.
+            Placed::Now(decision) if is_gang && !own.is_empty() => {
+                let taken = decision.take(&mut change.state.clone(), claims);
+                let places = taken.into_iter().map(|(_, place)| place).collect();
+                let open =
+                    own.iter().filter(|own| to.can_continue(change.state, claims, &own.ended));
+                Ok(Placed::Now(Decision::from_places(
+                    places,
+                    Entitlement::Turn(open.cloned().collect()),
+                )))
+            }
+            placed => Ok(placed),
+        })
+    }
+
     /// Finds a place for each claim within the vacancy of its slot.
     pub(super) fn find_restart(
         &mut self,
         claims: &[Arc<Claim>],
         to: &Grantee,
     ) -> Option<Vec<Place>> {
-        self.without_own_vacancies(to, claims, |change, own| {
+        self.as_seen_by(to, claims, |change, own| {
             let is_restart = own.len() == claims.len()
                 && own.iter().all(|own| to.can_continue(change.state, claims, &own.ended));
             if !is_restart || to.options.preemptible {
                 return None;
             }
-            change
-                .with_budget(|state, budget| to.search(state, claims).fit_in_vacancies(own, budget))
+            change.with_budget(|state, budget| to.search(state, claims).fit_as_restart(own, budget))
         })
+    }
+
+    /// Applies the rules of slots to a new allocation, before it is stored.
+    pub(super) fn continue_slot(
+        &mut self,
+        new: &mut Allocation,
+        to: &Grantee,
+        entitlement: &Entitlement,
+    ) {
+        self.inherit(new);
+        if let Entitlement::Turn(open) = entitlement {
+            continue_limit_of_gpus(new, open);
+        }
+        self.exempt_replaced(&new.claim, to);
     }
 
     /// Lets a new allocation continue the previous one of its slot, which has left a vacancy or is
     /// about to end.
-    pub(super) fn inherit(&mut self, new: &mut Allocation) {
+    fn inherit(&mut self, new: &mut Allocation) {
         let Some(slot) = new.owned_slot() else { return };
         let now = self.state.clock.now;
         let vacancy = self.end_vacancy(&slot);
@@ -172,6 +225,7 @@ impl Change<'_> {
         new.grant.clock = old.grant.clock;
         let restart = Restart { at: now, down_since: old.down_since(end) };
         new.extensions.restart = Some(Arc::new(restart));
+        new.extensions.fallback = self.state.fallback_after(&old, end, new);
     }
 
     /// Lets the time since `from` pass for the vacancies, except for those whose slots wait.
@@ -216,9 +270,10 @@ impl Change<'_> {
         }
     }
 
-    /// Ends those of the `open` vacancies that a restart has just taken. A share of a GPU could
-    /// otherwise displace another vacancy on it, which did not have to yield.
-    pub(super) fn end_yielded_vacancies(&mut self, open: &[Arc<Vacancy>]) {
+    /// Ends the vacancies that were open to a request, and that its grant has taken. A share of a
+    /// GPU could otherwise displace another vacancy on it, which did not have to yield.
+    pub(super) fn end_used_places(&mut self, entitlement: &Entitlement) {
+        let Entitlement::Turn(open) = entitlement else { return };
         let slots: BTreeSet<_> = open.iter().map(|vacancy| vacancy.key()).collect();
         let workers: BTreeSet<_> = open.iter().map(|vacancy| &vacancy.ended.worker).collect();
 
@@ -257,7 +312,7 @@ impl Change<'_> {
     }
 
     /// Ends a vacancy without a restart. For the queue, this is the end of a job.
-    pub(super) fn forfeit_vacancy(&mut self, slot: &OwnedSlot) {
+    pub(crate) fn forfeit_vacancy(&mut self, slot: &OwnedSlot) {
         if let Some(vacancy) = self.end_vacancy(slot) {
             self.record_end(&vacancy.ended);
         }
@@ -268,7 +323,7 @@ impl Change<'_> {
         let vacancy = self.state.take_vacancy(slot)?;
         self.update_standings(&vacancy.ended);
         self.schedule_around(&vacancy.ended);
-        self.state.schedule_quota(&vacancy.ended.owner);
+        self.state.schedule_quota_after(&vacancy.ended);
         Some(vacancy)
     }
 }
@@ -307,7 +362,7 @@ impl State {
 
 /// Shortens the limit of an allocation that gets a GPU from one of its owner's `open` vacancies.
 /// Otherwise an owner could evade its `max_time` by passing the GPU from slot to slot.
-pub(super) fn continue_limit_of_gpus(new: &mut Allocation, open: &[Arc<Vacancy>]) {
+fn continue_limit_of_gpus(new: &mut Allocation, open: &[Arc<Vacancy>]) {
     for old in open.iter().map(|vacancy| &vacancy.ended) {
         let was_held = |gpu: &HeldGpu| old.gpus.iter().any(|held| held.index == gpu.index);
         let is_taken = old.worker == new.worker && new.gpus.iter().any(was_held);

@@ -8,8 +8,10 @@ use smol_str::SmolStr;
 
 use super::accounts::{AccountCounts, Cap};
 use super::addresses::{self, Site, comparable};
+use super::fallbacks::{Carrier, FallbackIndex};
 use super::free_index::FreeIndex;
 use super::label_index::LabelIndex;
+use super::server_quota::ServerUsage;
 use super::servers::{ReconciledServers, ServerCounts};
 use super::worker::{Worker, WorkerPhase, same_spec};
 use crate::values::allocation::{Allocation, Lease};
@@ -44,8 +46,7 @@ pub(crate) struct Indexes {
     pub contested_addresses: OrdSet<SmolStr>,
     /// The workers that are not `Ready`.
     pub not_ready: OrdSet<WorkerName>,
-    /// The allocations in the phase `Reserved`.
-    pub reserved: OrdSet<InstanceName>,
+    pub in_phase_reserved: OrdSet<InstanceName>,
     /// The allocations in the phase `Lingering`.
     pub lingering: OrdSet<InstanceName>,
     /// The allocations that are expected to end soon.
@@ -74,6 +75,7 @@ pub(crate) struct Indexes {
     pub vacancies_named: OrdMap<String, OrdSet<OwnedSlot>>,
     /// The vacancies by their expiry on the cluster clock.
     pub vacancy_ends: OrdSet<(Millis, OwnedSlot)>,
+    pub fallbacks: FallbackIndex,
     /// The preemptible allocations by gang.
     pub preemptible: OrdSet<(Revision, InstanceName)>,
     /// The number of preemptible allocations on each worker that has any.
@@ -81,6 +83,8 @@ pub(crate) struct Indexes {
     /// The sum of each owner's vacancies, and of its allocations that are neither preemptible nor
     /// exempt.
     pub usage: OrdMap<Owner, Usage>,
+    /// The part of `usage` that belongs to services.
+    pub server_usage: ServerUsage,
     /// The sum of each owner's preemptible allocations.
     pub preemptible_usage: OrdMap<Owner, Usage>,
     /// The number of shares that an owner has of a GPU. The owner is paired with whether the shares
@@ -97,6 +101,8 @@ pub(crate) struct Indexes {
     pub gpu_jobs: OrdMap<Revision, u64>,
     /// The allocations whose time limit has yet to stop them, by their end on the cluster clock.
     pub ends: OrdSet<(Millis, InstanceName)>,
+    /// The allocations that may still be evicted for a quota, by their deadlines.
+    pub quota_deadlines: OrdSet<(Millis, InstanceName)>,
     /// The names that have a tombstone, oldest first.
     pub tombstones_by_age: OrdSet<(Revision, InstanceName)>,
 }
@@ -149,7 +155,7 @@ impl Indexes {
                 set.remove(held.name());
             }
         };
-        update(&mut self.reserved, |held| held.phase() == Phase::Reserved);
+        update(&mut self.in_phase_reserved, |held| held.phase() == Phase::Reserved);
         update(&mut self.lingering, |held| held.phase() == Phase::Lingering);
         update(&mut self.leaving, Allocation::is_leaving);
         update(&mut self.overdue, |held| held.overdue && held.phase() != Phase::Lingering);
@@ -165,6 +171,13 @@ impl Indexes {
             self.ends.insert((end, held.name().clone()));
         }
 
+        if let Some(deadline) = old.and_then(Allocation::pending_quota_deadline) {
+            self.quota_deadlines.remove(&(deadline, held.name().clone()));
+        }
+        if let Some(deadline) = new.and_then(Allocation::pending_quota_deadline) {
+            self.quota_deadlines.insert((deadline, held.name().clone()));
+        }
+
         let exempt_slot = |held: &Allocation| held.is_exempt().then(|| held.owned_slot())?;
         if let Some(slot) = old.and_then(exempt_slot) {
             self.exempt_slots.remove(&slot);
@@ -172,9 +185,22 @@ impl Indexes {
         if let Some(slot) = new.and_then(exempt_slot) {
             self.exempt_slots.insert(slot);
         }
-        let [was_counted, is_counted] = [old, new].map(|held| held.is_some_and(|h| !h.is_exempt()));
-        if was_counted != is_counted {
-            self.count_usage(held, is_counted);
+        let versions = [(old, false), (new, true)];
+        for (held, is_present) in versions {
+            if let Some(held) = held
+                && let Some(fallback) = held.fallback()
+            {
+                self.fallbacks.set(fallback, &Carrier::Server(held.name().clone()), is_present);
+            }
+        }
+
+        let counting = |held: &Allocation| (held.is_exempt(), held.fallback().is_some());
+        if old.map(counting) != new.map(counting) {
+            for (held, is_added) in versions {
+                if let Some(held) = held.filter(|held| !held.is_exempt()) {
+                    self.count_usage(held, is_added);
+                }
+            }
         }
 
         // The owner and the amounts of an allocation never change.
@@ -223,14 +249,19 @@ impl Indexes {
         self.count_vacancy(vacancy, false);
     }
 
-    fn count_vacancy(&mut self, Vacancy { ended, .. }: &Vacancy, is_added: bool) {
+    fn count_vacancy(&mut self, vacancy: &Vacancy, is_added: bool) {
+        let ended = &vacancy.ended;
+        if let Some(fallback) = ended.fallback() {
+            self.fallbacks.set(fallback, &Carrier::Vacancy(vacancy.key()), is_added);
+        }
         self.servers.count(&ended.owner, &ended.claim, &ended.worker, is_added);
         self.count_holder(ended, is_added);
         self.count_usage(ended, is_added);
     }
 
     /// Adds an allocation to the sums of its owner, or subtracts it.
-    pub(super) fn count_usage(&mut self, held: &Allocation, is_added: bool) {
+    pub(crate) fn count_usage(&mut self, held: &Allocation, is_added: bool) {
+        self.server_usage.count(held, is_added);
         self.count_shares(held, is_added);
 
         let usages =

@@ -12,8 +12,11 @@ use std::sync::Arc;
 
 use itertools::Itertools as _;
 
-use super::restart_promises::{self, awaits_predecessor, filled_vacancy, kept_for};
+use super::restart_promises::{
+    self, awaits_outgoing, fallbacks, filled_vacancy, kept_for, may_replace,
+};
 use crate::make::{ORIGIN, force_now};
+use crate::placement::spread::Spread;
 use crate::*;
 
 type Checked = Result<(), String>;
@@ -75,7 +78,7 @@ pub fn check_settled(state: &State) -> Checked {
             ensure!(!head_fits(state, head), "{name} waits, but fits");
             ensure!(
                 !lacks_reservation(state, head)
-                    || awaits_predecessor(state, head)
+                    || awaits_outgoing(state, head)
                     || defers(state, head),
                 "{name} is first, but has no reservation"
             );
@@ -83,7 +86,7 @@ pub fn check_settled(state: &State) -> Checked {
             let preemptible = |held: &Allocation| held.grant.preemptible && !held.overdue;
             let could_preempt = !head.preemptible
                 && is_preemption_promised(state)
-                && !awaits_predecessor(state, head)
+                && !awaits_outgoing(state, head)
                 && !has_hard_reservation(head)
                 && fits(without(available_to(state, head), preemptible), &head.claims);
             ensure!(!could_preempt, "{name} waits for preemptible allocations, but has no victims");
@@ -107,7 +110,9 @@ pub fn check_settled(state: &State) -> Checked {
         }
 
         let is_second = |other: &Arc<Request>| {
-            other.owner == head.owner && is_rival_ahead(other, head) && !has_hard_reservation(other)
+            other.owner == head.owner
+                && is_competitor_ahead(other, head)
+                && !has_hard_reservation(other)
         };
         ensure!(
             has_hard_reservation(head) || !state.requests().any(is_second),
@@ -137,7 +142,7 @@ fn check_times(state: &State) -> Checked {
             Standing::Reserved(_) => head.reservation().is_some(),
             _ if head.reservation().is_some() => false,
             Standing::PassedOver => waited >= delay,
-            standing if head.extensions.is_move.is_some() => standing == Standing::Holds(0),
+            standing if head.kind().is_move() => standing == Standing::Holds(0),
             standing => {
                 waited < delay + MINUTE_MS
                     && standing
@@ -150,8 +155,9 @@ fn check_times(state: &State) -> Checked {
         let is_hopeless = |held: &&Arc<Allocation>| {
             held.gpus.iter().any(|gpu| is_reserved(head, held, gpu))
                 && is_old(state, head, held, MINUTE_MS)
-                && head.priority <= held.priority.min(0)
+                && (head.priority <= held.priority.min(0) || is_staying_server(state, held))
                 && head.guarantee().is_none()
+                && !may_replace(head, held)
         };
         let hopeless =
             if is_whole { state.allocations_after(None).find(is_hopeless) } else { None };
@@ -206,10 +212,20 @@ fn horizon_ms(state: &State, head: &Request) -> u64 {
 /// end.
 fn is_old(state: &State, head: &Request, held: &Allocation, for_ms: u64) -> bool {
     let horizon = horizon_ms(state, head);
-    state.clock().now.0 - held.grant.clock.0 >= horizon + for_ms
+    (state.clock().now.0 - held.grant.clock.0 >= horizon + for_ms || is_reconciled(state, held))
         && state.remaining(held).is_none_or(|remaining| remaining.0 > horizon)
         && !held.grant.preemptible
         && !state.is_leaving_for_good(held)
+}
+
+/// Whether the holder counts as old from its start.
+fn is_reconciled(state: &State, held: &Allocation) -> bool {
+    state.feature_level >= ROLLOUTS_LEVEL && held.is_reconciled()
+}
+
+/// Whether no priority justifies a reservation behind the holder, once it is old.
+fn is_staying_server(state: &State, held: &Allocation) -> bool {
+    state.feature_level >= ROLLOUTS_LEVEL && held.claim.slot.is_some() && !held.is_leaving()
 }
 
 fn is_reserved(head: &Request, held: &Allocation, gpu: &HeldGpu) -> bool {
@@ -247,8 +263,10 @@ fn counted(state: &State) -> impl Iterator<Item = &Arc<Allocation>> {
 fn gpus_of(state: &State, owner: &Owner, preemptible: bool) -> u64 {
     let own = counted(state).filter(|held| !held.is_exempt());
     let own = own.filter(|held| held.owner == *owner && held.grant.preemptible == preemptible);
-    let gpus = own.flat_map(|held| held.gpus.iter().map(|gpu| (&held.worker, gpu.index)));
-    gpus.collect::<BTreeSet<_>>().len() as u64
+    let own = own.collect_vec();
+    let gpus = own.iter().flat_map(|held| held.gpus.iter().map(|gpu| (&held.worker, gpu.index)));
+    let in_fallbacks = own.iter().map(|held| amounts(held)[0] - held.gpus.len() as u64);
+    gpus.collect::<BTreeSet<_>>().len() as u64 + in_fallbacks.sum::<u64>()
 }
 
 struct Step<'a> {
@@ -340,7 +358,7 @@ impl Step<'_> {
         let vacancy = filled_vacancy(self.before, held);
         for head in self.before.requests().filter(|head| order(head) < taker && !is_lent(head)) {
             // A successor has had its share of a GPU reserved beside those of the others.
-            if vacancy.is_some_and(|vacancy| vacancy.ended.priority >= head.priority)
+            if vacancy.as_ref().is_some_and(|vacancy| vacancy.ended.priority >= head.priority)
                 || self.was_guaranteed(held) && held.priority >= head.priority
             {
                 continue;
@@ -429,7 +447,10 @@ impl Step<'_> {
         let workers: BTreeSet<_> = reserved.map(|place| &place.worker).collect();
         let is_allowed = head.reservation().is_none_or(|reservation| reservation.is_hard)
             || workers.len() <= self.after.worker_count().div_ceil(4)
-            || !self.after.requests().any(|other| is_rival_ahead(other, head) && counts(other));
+            || !self
+                .after
+                .requests()
+                .any(|other| is_competitor_ahead(other, head) && counts(other));
         ensure!(is_allowed, "with {}, {} workers are reserved", head.name(), workers.len());
         Ok(())
     }
@@ -477,7 +498,7 @@ impl Step<'_> {
     }
 
     /// Promise 5: a grant does not take its owner beyond a limit. A successor has got its part of
-    /// the quota with its guarantee.
+    /// the quota with its guarantee, and a server that must leave a draining GPU has a deadline.
     fn respects_quota(&self, held: &Allocation) -> Checked {
         if self.was_guaranteed(held) {
             return Ok(());
@@ -485,11 +506,16 @@ impl Step<'_> {
         let is_replaced = |old: &&Arc<Allocation>| {
             old.is_exempt() && self.before.allocation(old.name()).is_some_and(|h| !h.is_exempt())
         };
-        let vacated = filled_vacancy(self.before, held).map(|vacancy| &vacancy.ended);
+        let must_move = |old: &Allocation| {
+            held.is_reconciled()
+                && old.extensions.quota_deadline.is_some()
+                && self.after.worker(&old.worker).is_some_and(|w| w.phase == WorkerPhase::Draining)
+        };
+        let vacated = filled_vacancy(self.before, held).map(|vacancy| vacancy.ended.clone());
         let replaced = self.after.allocations_after(None).filter(is_replaced);
-        let before = sum(replaced.chain(vacated).map(|old| amounts(old)));
+        let before = sum(replaced.chain(&vacated).map(|old| amounts(old)));
         let taken = amounts(held).into_iter().zip(before).map(|(new, old)| new.saturating_sub(old));
-        let amounts = taken.zip(held_by(self.after, &held.owner));
+        let amounts = taken.zip(held_by(&without(self.after.clone(), must_move), &held.owner));
         for ((taken, total), limit) in amounts.zip(limits_of(self.after, &held.owner)) {
             let is_allowed = held.grant.preemptible || taken == 0 || total <= limit;
             ensure!(is_allowed, "with {}, {} holds {total} of {limit}", held.name(), held.owner);
@@ -525,7 +551,8 @@ impl Step<'_> {
                     && place.gpus.iter().any(|g| g.exclusive && is_held(g.index))
             };
             for held in self.after.allocations_after(None).filter(|held| held.stop.is_none()) {
-                let is_in_way = places(head).iter().any(|place| in_way(held, place));
+                let is_in_way = places(head).iter().any(|place| in_way(held, place))
+                    && !may_replace(head, held);
                 ensure!(!is_in_way, "{name} is preempted, but {} stays in the way", held.name());
                 ensure!(
                     held.preemptible_gang() != victim.preemptible_gang(),
@@ -566,10 +593,17 @@ impl Step<'_> {
         let chosen = stops.iter().filter_map(|event| Some(event.allocation()?.preemptible_gang()));
         let chosen = loss(&chosen.sorted().dedup().collect_vec());
 
+        // A claim that spreads prefers a worker with fewer servers to a smaller loss.
+        let spread = Spread::of(self.before, &head.owner, &head.claims);
+        let servers = |name: &_| spread.as_ref().map(|spread| spread.servers_on(claim, name));
+        let is_as_good =
+            |name: &_| places(head).iter().all(|place| servers(name) <= servers(&place.worker));
+
         for others in gangs.into_iter().powerset().filter(|others| loss(others) < chosen) {
-            let table = without(available_to(self.before, head), |h| {
+            let mut table = without(available_to(self.before, head), |h| {
                 others.contains(&h.preemptible_gang())
             });
+            keep_ready(&mut table, is_as_good);
             ensure!(
                 !fits(table, &head.claims),
                 "{} could have lost less than {chosen:?}",
@@ -588,8 +622,8 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// The cluster stops an allocation only after its time, or for a request that may have its idle
-    /// GPUs.
+    /// The cluster stops an allocation only after its time or its deadline, or for a request that
+    /// may have its idle GPUs.
     fn stop_is_justified(&self, held: &Allocation) -> Checked {
         let (name, stop) = (held.name(), held.stop.as_deref().ok_or("a stop has no mark")?);
         let had_grace = self.before.allocation(name).and_then(|old| old.stop.as_ref()?.grace);
@@ -597,8 +631,13 @@ impl Step<'_> {
 
         let is_justified = match self.command {
             Command::Tick { .. } => {
-                let age = self.after.clock().now.since(held.grant.clock);
-                held.limit.is_some_and(|limit| age >= limit.time)
+                // With the GPU of another slot, the time counts from the start of that one's limit.
+                let start = |limit: TimeLimit| held.grant.clock.min(limit.starts);
+                let is_over =
+                    |limit: TimeLimit| self.after.clock().now.since(start(limit)) >= limit.time;
+                let is_due = |deadline| deadline <= self.after.clock().now;
+                held.limit.is_some_and(is_over)
+                    || held.extensions.quota_deadline.is_some_and(is_due)
             }
             Command::StopIdle { request, idle, .. } => {
                 let head = self.after.request(request).ok_or("nobody waits for the idle GPUs")?;
@@ -646,7 +685,7 @@ fn is_equal(a: &Request, b: &Request) -> bool {
     };
     let has_own_line = [a, b]
         .iter()
-        .any(|request| request.extensions.is_successor.is_some() || request.is_placeholder());
+        .any(|request| request.kind() == RequestKind::Successor || request.is_placeholder());
     !has_own_line
         && (a.priority, a.preemptible, a.time) == (b.priority, b.preemptible, b.time)
         && a.claims.iter().map(asks).eq(b.claims.iter().map(asks))
@@ -666,7 +705,7 @@ fn heads(state: &State) -> impl Iterator<Item = &Arc<Request>> {
 
 /// Whether `other` is ahead with a reservation, and both ask for whole GPUs of the same workers and
 /// models.
-fn is_rival_ahead(other: &Request, head: &Request) -> bool {
+fn is_competitor_ahead(other: &Request, head: &Request) -> bool {
     let whole = |claim: &Arc<Claim>| {
         let gpus = claim.gpus.as_ref()?;
         matches!(gpus.which, GpuChoice::Count(_, GpuShare::Exclusive))
@@ -714,7 +753,9 @@ fn lacks_reservation(state: &State, head: &Request) -> bool {
     let one = GpuRequest { which: GpuChoice::Count(1, share), ..gpus.clone() };
     let one = Claim { gpus: Some(Box::new(one)), ..Claim::clone(claim) };
     let is_young = |held: &Allocation| {
-        !held.overdue && state.clock().now.since(held.grant.clock).0 < horizon_ms(state, head)
+        !held.overdue
+            && !is_reconciled(state, held)
+            && state.clock().now.since(held.grant.clock).0 < horizon_ms(state, head)
     };
     !state.requests().any(|other| other.reservation().is_some() && order(other) < order(head))
         && state.workers_after(None).any(|worker| {
@@ -732,14 +773,15 @@ fn sum(all: impl Iterator<Item = Amounts>) -> Amounts {
     all.fold([0; 5], |sum, one| std::array::from_fn(|i| sum[i] + one[i]))
 }
 
+/// The larger of each amount of an allocation and its fallback.
 fn amounts(held: &Allocation) -> Amounts {
-    [
-        held.gpus.len() as u64,
-        held.gpus.iter().map(|g| g.memory_bytes).sum(),
-        held.ports.len() as u64,
-        held.claim.cpus.into(),
-        held.claim.memory_bytes,
-    ]
+    let of = |claim: &Claim, gpus: &[HeldGpu]| {
+        let (bytes, ports) = (gpus.iter().map(|gpu| gpu.memory_bytes).sum(), held.ports.len());
+        [gpus.len() as u64, bytes, ports as u64, claim.cpus.into(), claim.memory_bytes]
+    };
+    let own = of(&held.claim, &held.gpus);
+    let kept = held.fallback().map_or(own, |kept| of(&kept.claim, &kept.place.gpus));
+    std::array::from_fn(|i| own[i].max(kept[i]))
 }
 
 fn held_by(state: &State, owner: &Owner) -> Amounts {
@@ -768,7 +810,7 @@ fn replaces(state: &State, request: &Request) -> bool {
         || request.slots().any(|slot| state.out_of_contact_in(slot).next().is_some())
 }
 
-/// Whether the head must be granted if it fits. A successor waits for its predecessor.
+/// Whether the head must be granted if it fits. A successor waits for its old server.
 fn may_start(state: &State, head: &Request) -> bool {
     head.guarantee().is_none() && !head.is_placeholder() && is_surely_within_quota(state, head)
 }
@@ -822,6 +864,15 @@ fn available_to(state: &State, head: &Request) -> State {
                 worker.phase = WorkerPhase::Cordoned;
             }
             table.put_worker(worker);
+        }
+    }
+
+    // A trial is in no service, and has no priority. So only the fallbacks of higher ones bind it.
+    for (_, fallback) in
+        fallbacks(state).filter(|(of, _)| (head.priority..0).contains(&of.priority))
+    {
+        if let Some(worker) = table.worker(&fallback.place.worker) {
+            table.put_worker(Worker { phase: WorkerPhase::Cordoned, ..Worker::clone(worker) });
         }
     }
 

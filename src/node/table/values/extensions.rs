@@ -21,8 +21,9 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{BorrowDecode, Encode};
 
 use super::clock::Restart;
+use super::fallback::Fallback;
 use super::names::Millis;
-use crate::levels::{FEATURE_LEVEL_MIN, SERVICES_LEVEL};
+use crate::levels::{FEATURE_LEVEL_MIN, ROLLOUTS_LEVEL, SERVICES_LEVEL};
 
 const END_TAG: u8 = 0;
 
@@ -90,15 +91,14 @@ extensions! {
 
 extensions! {
     /// The later fields of [`RequestOptions`](crate::RequestOptions), and so of a waiting request.
+    /// The first three are the stored form of a [`RequestKind`](crate::RequestKind).
     #[derive(Copy)]
     pub struct RequestExtensions {
-        /// The request comes from [`Command::Replace`](crate::Command), and has a line of its own.
         1 => is_successor: bool, since SERVICES_LEVEL;
-        /// The request only keeps a position in the queue for a later successor (`successors.rs`).
         2 => is_placeholder: bool, since SERVICES_LEVEL;
-        /// The request replaces a server of the same size on a draining or lost worker. Its owner
-        /// gains no GPU, so it competes like the request of an owner who has none.
         3 => is_move: bool, since SERVICES_LEVEL;
+        /// The cluster clock until which a placeholder keeps its free place (`successors.rs`).
+        4 => turn_ends: Millis, since ROLLOUTS_LEVEL;
     }
 }
 
@@ -115,6 +115,9 @@ extensions! {
         3 => operator_time: Millis, since FEATURE_LEVEL_MIN;
         /// The quota does not count the allocation while its worker is lost (`exemptions.rs`).
         4 => is_exempt: bool, since SERVICES_LEVEL;
+        /// The cluster clock until which it may exceed a quota (`quota_deadlines.rs`).
+        5 => quota_deadline: Millis, since ROLLOUTS_LEVEL;
+        6 => fallback: Arc<Fallback>, since ROLLOUTS_LEVEL;
     }
 }
 

@@ -9,8 +9,8 @@ use crate::command::arguments::{InstanceReport, ReleaseFacts};
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
 use crate::limits::{LINES_MAX, QUEUE_MAX, WAITING_DEFAULT_MAX};
+use crate::placement::claimant::QueueSearch;
 use crate::placement::decision::Grantee;
-use crate::placement::queue_search::QueueSearch;
 use crate::rules::access::may_change;
 use crate::rules::accounts::capped_account;
 use crate::rules::change::{Change, check_token};
@@ -36,7 +36,7 @@ impl Change<'_> {
         let Some((name, request)) = claims.iter().find_map(waiting) else { return Ok(None) };
 
         // A new extension does not compile until it is compared or ignored here.
-        let RequestExtensions { is_successor: _, is_placeholder: _, is_move: _ } =
+        let RequestExtensions { is_successor: _, is_placeholder: _, is_move: _, turn_ends: _ } =
             options.extensions;
         let in_claim = |claim: &Arc<Claim>| {
             let same = request.claims.iter().find(|other| other.name == claim.name);

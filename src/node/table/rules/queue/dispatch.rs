@@ -9,8 +9,8 @@ use portwarden_planted::{self as planted, Bug};
 use crate::command::outcome::{Event, Outcome};
 use crate::limits::ACCOUNT_BACKTRACKING_STEPS_MAX;
 use crate::placement::budget::Budget;
-use crate::placement::decision::{Decision, Grantee};
-use crate::placement::queue_search::QueueSearch;
+use crate::placement::claimant::QueueSearch;
+use crate::placement::decision::{Decision, Entitlement, Grantee};
 use crate::rules::change::Change;
 use crate::state::State;
 use crate::state::queue::scans::Scan;
@@ -79,7 +79,7 @@ impl Change<'_> {
     ///
     /// 1. Correct its standing.
     /// 2. Grant it, or mark it as over quota. A placeholder only reserves its place.
-    /// 3. Let it await its predecessor.
+    /// 3. Let it await the outgoing allocation of its slot.
     /// 4. Reset a status that no longer applies.
     ///
     /// The search for its place starts at the worker `changed`.
@@ -91,6 +91,10 @@ impl Change<'_> {
         }
 
         if head.is_placeholder() {
+            if let Some(limit) = self.state.limit_of_growth(head) {
+                self.set_status(head, self.state.status_over(head, limit));
+                return true;
+            }
             if self.state.is_behind_other_placeholder(head) {
                 self.set_status(head, Status::Waiting);
                 return true;
@@ -105,12 +109,12 @@ impl Change<'_> {
 
         if let Some(excess) = self.state.excess_of(head) {
             let fit = |state: &State, budget: &mut _| {
-                QueueSearch::of(&state.without_vacancies_for(head), head).fit_on_own_gpus(budget)
+                QueueSearch::of(&state.without_vacancies_for(head), head).fit_at_quota(budget)
             };
-            let limit = (!excess.is_beyond_quota()).then_some(excess.limit);
             match self.with_budget(fit) {
                 Some(places) => self.grant(head, places),
-                None => self.set_status(head, Status::OverQuota(limit)),
+                None if excess.is_beyond_quota() => self.set_status(head, Status::OverQuota(None)),
+                None => self.set_status(head, self.state.status_over(head, excess.limit)),
             }
             return true;
         }
@@ -120,8 +124,8 @@ impl Change<'_> {
             return true;
         }
 
-        if self.state.predecessor_of(head).is_some() {
-            self.set_status(head, Status::AwaitsPredecessor);
+        if self.state.outgoing_for(head).is_some() {
+            self.set_status(head, Status::AwaitsOutgoing);
             return true;
         }
 
@@ -131,7 +135,8 @@ impl Change<'_> {
     /// Makes the head an ordinary waiting one if its status no longer applies, or if its
     /// reservation can no longer be met. Returns whether it has done so.
     fn reset_stale_status(&mut self, head: &Request, changed: Option<&WorkerName>) -> bool {
-        if matches!(head.status, Status::OverQuota(_) | Status::AwaitsPredecessor)
+        if head.is_over_quota()
+            || head.status == Status::AwaitsOutgoing
             || !self.with_budget(|state, budget| state.can_be_met(head, changed, budget))
         {
             // If the head is now the first of its shape, this change schedules it again, and it can
@@ -184,20 +189,29 @@ impl Change<'_> {
         Request { turn: self.revision, turn_clock: self.state.clock.now, ..request }
     }
 
+    /// Grants a request in its turn.
     pub(super) fn grant(&mut self, head: &Arc<Request>, places: Vec<Place>) {
-        let to = Grantee {
-            order_key: self.state.queue.restart_order(head),
-            open_vacancies: self.state.open_vacancies(head, &places),
-            ..self.grantee_of(head)
-        };
-        self.grant_to(&to, head, places);
-        self.end_yielded_vacancies(&to.open_vacancies);
+        let to =
+            Grantee { order_key: self.state.queue.restart_order(head), ..self.grantee_of(head) };
+        let entitlement = Entitlement::Turn(self.state.open_vacancies(head, &places));
+        self.grant_to(&to, head, places, entitlement);
     }
 
-    pub(super) fn grant_to(&mut self, to: &Grantee, request: &Arc<Request>, places: Vec<Place>) {
+    /// Grants a request the places that were kept for it.
+    pub(super) fn grant_kept(&mut self, request: &Arc<Request>, places: Vec<Place>) {
+        self.grant_to(&self.grantee_of(request), request, places, Entitlement::Kept);
+    }
+
+    fn grant_to(
+        &mut self,
+        to: &Grantee,
+        request: &Arc<Request>,
+        places: Vec<Place>,
+        entitlement: Entitlement,
+    ) {
         self.dequeue(request, Departure::Granted);
         self.use_up_turns(request, &places);
-        self.commit(Decision::from_places(places), &request.claims, to);
+        self.commit(Decision::from_places(places, entitlement), &request.claims, to);
     }
 
     pub(super) fn grantee_of(&self, request: &Request) -> Grantee {
@@ -208,8 +222,6 @@ impl Change<'_> {
             options: request.options(),
             confirm_within: request.confirm_within,
             waited: Millis(self.at.0.saturating_sub(request.requested_at.0)),
-            fills_vacancies: false,
-            open_vacancies: Vec::new(),
         }
     }
 
@@ -264,10 +276,13 @@ impl Change<'_> {
                 Event::Released { allocation, .. } => {
                     self.state.schedule_worker_scan(&allocation.worker);
                     self.state.schedule_rivals(&allocation.worker);
-                    self.state.schedule_quota(&allocation.owner);
+                    if let Some(fallback) = allocation.fallback() {
+                        self.state.schedule_worker_scan(&fallback.place.worker);
+                    }
+                    self.state.schedule_quota_after(allocation);
                 }
                 Event::Allocated(held) => {
-                    self.state.schedule_quota(&held.owner);
+                    self.state.schedule_quota_after(held);
                     // This share may have overtaken a head, which may then reserve the GPU.
                     if held.gpus.iter().any(|gpu| !gpu.exclusive) {
                         self.state.schedule_worker_scan(&held.worker);
@@ -294,6 +309,7 @@ impl Change<'_> {
     /// They may now reserve its resources, or backfill the idle GPUs of a head that waits for it.
     pub(crate) fn schedule_around(&mut self, held: &Allocation) {
         let places = self.state.heads_waiting_for(held).flat_map(|head| head.places());
+        let places = places.chain(held.fallback().map(|fallback| &fallback.place));
         let workers = places.map(|place| &place.worker).chain([&held.worker]);
         for worker in workers.cloned().collect::<BTreeSet<_>>() {
             self.state.schedule_worker_scan(&worker);
@@ -322,7 +338,9 @@ impl Scan {
     fn worker(&self) -> Option<&WorkerName> {
         match self {
             Scan::WorkerChanged(worker) | Scan::ReservationEnded(worker) => Some(worker),
-            Scan::Head(_) | Scan::Owner(_) | Scan::All | Scan::Restart(_) => None,
+            Scan::Head(_) | Scan::Owner(_) | Scan::Servers(_) | Scan::All | Scan::Restart(_) => {
+                None
+            }
         }
     }
 }

@@ -29,8 +29,9 @@
 //! If jobs take each freed GPU at once, `Replace` never finds a free place. The successor can then
 //! take over the position of a waiting request. That is normally the request for an extra server.
 //! If the quota or the budget allows none, it is a *placeholder*: a request that gets its turn like
-//! any other, but only reserves its place. It is never granted, so it needs no quota. Instead, only
-//! one placeholder of an owner has its turn at a time.
+//! any other, but only reserves its place. It is never granted, so it needs quota only for the
+//! growth of a new version. Instead, only one placeholder of an owner has its turn at a time, and
+//! it leaves the queue if no successor takes its free place within two minutes.
 //!
 //! `tests/scripts/successors` runs these cases.
 
@@ -40,16 +41,20 @@ use std::sync::Arc;
 use crate::command::arguments::Succession;
 use crate::command::outcome::Outcome;
 use crate::command::refusal::Refusal;
+use crate::levels::ROLLOUTS_LEVEL;
+use crate::limits::PLACEHOLDER_TURN_MS;
 use crate::placement::budget::Budget;
+use crate::placement::claimant::QueueSearch;
 use crate::placement::decision::Grantee;
-use crate::placement::queue_search::QueueSearch;
 use crate::rules::change::Change;
 use crate::state::State;
+use crate::state::quotas::most_lasting;
 use crate::values::allocation::Allocation;
 use crate::values::claim::Claim;
+use crate::values::extensions::RequestExtensions;
 use crate::values::invalid::Invalid;
 use crate::values::lifecycle::StopCause;
-use crate::values::names::{InstanceName, WorkerName};
+use crate::values::names::{InstanceName, Millis, WorkerName};
 use crate::values::place::Place;
 use crate::values::request::{Departure, Guarantee, Request, Reservation, Status};
 use crate::values::vacancy::Vacancy;
@@ -89,11 +94,14 @@ impl Change<'_> {
         self.check_request(claims, succession.known, &to)?;
         let places =
             self.with_budget(|state, budget| find_place(state, &old, claims, &to, budget))?;
+        if !self.state.excesses_in_exchange_for(&old, &to.owner, claims, to.order_key).is_empty() {
+            self.limit_draining_shares(&to.owner, &succession.claim);
+        }
         self.enqueue(claims, options, succession.lease, to)?;
 
         let request = self.state.request(&succession.claim.name).expect("it is queued").clone();
         let reservation = Reservation { places, is_hard: true };
-        let guarantee = Guarantee { predecessor: old.name().clone(), reservation };
+        let guarantee = Guarantee { replaces: old.name().clone(), reservation };
         let status = Status::Guaranteed(Arc::new(guarantee));
         Ok(Outcome::Waiting(self.change_head(Request { status, ..Request::clone(&request) })))
     }
@@ -122,7 +130,7 @@ impl Change<'_> {
     }
 
     /// Withdraws a waiting request of the same caller. The successor can then use whatever that
-    /// request has reserved.
+    /// request has reserved, and the vacancy of its slot.
     fn take_position_of(&mut self, name: &InstanceName, to: &mut Grantee) {
         let is_own = |request: &&Arc<Request>| request.requested_by == to.by;
         let Some(request) = self.state.request(name).filter(is_own).cloned() else { return };
@@ -131,15 +139,30 @@ impl Change<'_> {
         if is_ordinary_head && !request.preemptible && request.priority == to.options.priority {
             to.order_key = request.order_key();
         }
+        if self.state.feature_level >= ROLLOUTS_LEVEL {
+            for slot in self.state.vacancies_for(&request).map(|own| own.key()).collect::<Vec<_>>()
+            {
+                self.forfeit_vacancy(&slot);
+            }
+        }
         self.dequeue(&request, Departure::Stopped { reason: "superseded".into() });
     }
 
     /// Reserves the place that a placeholder would be granted now. Returns false if there is none.
-    pub(super) fn keep_free_place(&mut self, head: &Request, changed: Option<&WorkerName>) -> bool {
+    pub(super) fn keep_free_place(
+        &mut self,
+        head: &Arc<Request>,
+        changed: Option<&WorkerName>,
+    ) -> bool {
         let fits_in_reservation = |state: &State, budget: &mut _| {
             QueueSearch::of(state, head).fit_in_reservation(head.places().first()?, budget)
         };
         if self.with_budget(fits_in_reservation).is_some() {
+            self.limit_turn(head);
+            return true;
+        }
+        if head.extensions.turn_ends.is_some() {
+            self.set_turn_end(head, None);
             return true;
         }
 
@@ -147,31 +170,60 @@ impl Change<'_> {
         // The reservation stands in for a grant. So it is hard, and no limit on reservations
         // applies.
         let reservation = Reservation { places, is_hard: true };
-        self.set_status(head, Status::Reserved(Arc::new(reservation)));
+        let status = Status::Reserved(Arc::new(reservation));
+        if status != head.status {
+            let extensions = RequestExtensions { turn_ends: self.end_of_turn(), ..head.extensions };
+            self.change_head(Request { status, extensions, ..Request::clone(head) });
+        }
         true
     }
 
-    /// Grants a successor whose predecessor has ended, or ends a guarantee that cannot be kept.
+    /// Starts the time for which a placeholder keeps its free place, or ends it. The owner can
+    /// renew the lease of the placeholder, so that is no limit.
+    fn limit_turn(&mut self, head: &Arc<Request>) {
+        match head.extensions.turn_ends {
+            None => self.set_turn_end(head, self.end_of_turn()),
+            Some(end) if end <= self.state.clock.now => {
+                let reason = "no successor has taken its place".into();
+                self.dequeue(head, Departure::Stopped { reason });
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// The end of a turn that begins now.
+    fn end_of_turn(&self) -> Option<Millis> {
+        let end = Millis(self.state.clock.now.0 + PLACEHOLDER_TURN_MS);
+        (self.state.feature_level >= ROLLOUTS_LEVEL).then_some(end)
+    }
+
+    fn set_turn_end(&mut self, head: &Request, turn_ends: Option<Millis>) {
+        if turn_ends != head.extensions.turn_ends {
+            let extensions = RequestExtensions { turn_ends, ..head.extensions };
+            let head = self.change_head(Request { extensions, ..head.clone() });
+            self.state.queue.scans.schedule_head(head.order_key());
+        }
+    }
+
+    /// Grants a successor whose old server has ended, or ends a guarantee that cannot be kept.
     pub(super) fn serve_successor(&mut self, head: &Arc<Request>) {
-        let predecessor = self.state.predecessor_of_successor(head).cloned();
+        let replaced = self.state.server_replaced_by(head).cloned();
         let fit = |state: &State, budget: &mut _| {
             QueueSearch::of(state, head).fit_in_reservation(&head.places()[0], budget)
         };
 
-        if predecessor.is_none()
+        if replaced.is_none()
             && let Some(places) = self.with_budget(fit)
         {
-            let to = Grantee { fills_vacancies: true, ..self.grantee_of(head) };
-            return self.grant_to(&to, head, places);
+            return self.grant_kept(head, places);
         }
 
         let will_fit = |state: &State, budget: &mut _| {
-            let mut later =
-                predecessor.as_ref().map_or(state.clone(), |old| state.after_end_of(old));
+            let mut later = replaced.as_ref().map_or(state.clone(), |old| state.after_end_of(old));
             later.change_worker(&head.places()[0].worker, |worker| worker.free_closing_ports());
             fit(&later, budget).is_some()
         };
-        if predecessor.as_ref().is_some_and(|old| old.overdue) || !self.with_budget(will_fit) {
+        if replaced.as_ref().is_some_and(|old| old.overdue) || !self.with_budget(will_fit) {
             self.set_status(head, Status::Waiting);
         }
     }
@@ -226,16 +278,24 @@ fn find_place(
     let now = state.clock.now;
     let vacancy = Arc::new(Vacancy { ended: old.clone(), since: now, until: now });
     if state.is_in_service(old)
-        && let Some(places) = search.fit_in_vacancies(&[vacancy], budget)
+        && let Some(places) = search.fit_as_restart(&[vacancy], budget)
     {
         return Ok(places);
     }
 
-    match state.excess_in_exchange_for(old, &to.owner, claims, to.order_key) {
-        Some(excess) => search.fit_on_own_gpus(budget).ok_or(Refusal::OverQuota(excess)),
-        None => {
-            let no_place = || Refusal::NoPlaceForSuccessor { name: old.name().clone() };
-            search.fit(Some(&old.worker), budget).ok_or_else(no_place)
+    let no_place = || Refusal::NoPlaceForSuccessor { name: old.name().clone() };
+    let excesses = state.excesses_in_exchange_for(old, &to.owner, claims, to.order_key);
+    let Some(excess) = most_lasting(excesses.clone()) else {
+        return search.fit(Some(&old.worker), budget).ok_or_else(no_place);
+    };
+    if let Some(places) = search.fit_on_own_gpus(budget) {
+        return Ok(places);
+    }
+
+    match state.draining_shares(&to.owner, claims) {
+        Some(draining) if draining.allows(&excesses) => {
+            search.fit_instead_of(&draining, budget).ok_or_else(no_place)
         }
+        _ => Err(Refusal::OverQuota(excess)),
     }
 }

@@ -4,6 +4,7 @@ use super::ResourceKind;
 use super::scans::Scan;
 use crate::state::State;
 use crate::state::worker::Worker;
+use crate::values::allocation::Allocation;
 use crate::values::names::WorkerName;
 use crate::values::owner::Owner;
 use crate::values::quota::Limit;
@@ -24,6 +25,7 @@ impl State {
                     .filter(|order_key| queue.heads.contains(order_key));
             }
             Scan::Owner(owner) => return queue.reserved_by.first_from(owner, cursor),
+            Scan::Servers(owner) => return queue.blocked_by_servers.first_from(owner, cursor),
             Scan::All => return queue.heads.get_next(&cursor).copied(),
             Scan::Restart(_) => return None,
             Scan::ReservationEnded(name) => (name, true),
@@ -98,15 +100,16 @@ impl State {
         self.schedule_restarts_on(worker);
     }
 
-    /// Schedules the requests that wait for the slots of the worker's vacancies.
+    /// Schedules the requests that wait for the slots of the worker's vacancies and fallbacks.
     pub(crate) fn schedule_restarts_on(&mut self, worker: &WorkerName) {
-        for vacancy in self.vacancies_on(worker).cloned().collect::<Vec<_>>() {
-            if let Some(request) = self.queue.for_slot(vacancy.slot())
-                && request.owner == vacancy.ended.owner
-            {
-                let scan = Scan::Restart(request.arrived);
-                self.queue.scans.schedule(scan, OrderKey::first_of(vacancy.ended.priority));
-            }
+        let ended = self.vacancies_on(worker).map(|vacancy| &*vacancy.ended);
+        let servers = ended.chain(self.fallbacks_on(worker).map(|(server, _)| server));
+        let restarts = servers.filter_map(|server| {
+            let request = self.queue.for_slot(server.claim.slot.as_ref()?)?;
+            (request.owner == server.owner).then_some((request.arrived, server.priority))
+        });
+        for (arrived, priority) in restarts.collect::<Vec<_>>() {
+            self.queue.scans.schedule(Scan::Restart(arrived), OrderKey::first_of(priority));
         }
     }
 
@@ -115,6 +118,16 @@ impl State {
         let priority = self.vacancies_for(request).map(|vacancy| vacancy.ended.priority).max();
         if let Some(priority) = priority {
             self.queue.scans.schedule(Scan::Restart(request.arrived), OrderKey::first_of(priority));
+        }
+    }
+
+    /// Like [`State::schedule_quota`], after the quota has begun or ceased to count `held`.
+    pub(crate) fn schedule_quota_after(&mut self, held: &Allocation) {
+        self.schedule_quota(&held.owner);
+        if held.is_reconciled()
+            && let Some(first) = self.queue.blocked_by_servers.first(&held.owner)
+        {
+            self.queue.scans.schedule(Scan::Servers(held.owner.clone()), first);
         }
     }
 
