@@ -77,6 +77,9 @@ type Progress struct {
 	Ready uint32 `json:"ready"`
 	// UpToDate is the number of active servers with the version and the claim of this caller.
 	UpToDate uint32 `json:"upToDate"`
+	// Proven is the number of these that have passed all their checks for MinReadyMs. A deployment
+	// has succeeded once it is Complete, and this equals Count.
+	Proven uint32 `json:"proven"`
 	// Complete is true if the service has exactly the requested servers, and none has to move.
 	Complete  bool       `json:"complete"`
 	Obstacles []Obstacle `json:"obstacles"`

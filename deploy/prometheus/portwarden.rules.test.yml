@@ -633,7 +633,7 @@ tests:
           - exp_labels: {severity: warning, service: broken, caller: ci}
             exp_annotations:
               summary: The rollout or the drain of the service broken does not advance
-              description: "Its old servers still work. `portwarden services broken` shows the cause."
+              description: "It has its count. `portwarden services broken` shows the cause."
               runbook: docs/guides/monitoring.md#services
   - name: a service is abandoned
     interval: 15s
@@ -647,8 +647,26 @@ tests:
           - exp_labels: {severity: warning, service: forgotten, caller: ci}
             exp_annotations:
               summary: No scheduler calls for the service forgotten
-              description: "Nothing replaces a server that fails. `portwarden services forgotten` shows how to stop them."
+              description: "Nothing replaces a server that fails. `portwarden services forgotten` shows how to delete it."
               runbook: docs/guides/monitoring.md#services
+  - name: a server keeps restarting across an election, and another service loses one worker
+    interval: 1m
+    input_series:
+      - {series: 'portwarden_service_restarts_total{service="llm", caller="ci", instance="a"}', values: '20+1x3 stale'}
+      - {series: 'portwarden_service_restarts_total{service="llm", caller="ci", instance="b"}', values: '_x4 24+1x3 27x40'}
+      - {series: 'portwarden_service_last_exit_code{service="llm", caller="ci", instance="b"}', values: '_x4 137x44'}
+      - {series: 'portwarden_service_restarts_total{service="large", caller="ci", instance="b"}', values: '_x4 0 8x40'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: PortwardenServiceRestarts}
+      - eval_time: 8m
+        alertname: PortwardenServiceRestarts
+        exp_alerts:
+          - exp_labels: {severity: warning, service: llm, caller: ci}
+            exp_annotations:
+              summary: The servers of the service llm keep failing
+              description: "The last one exited with 137. `portwarden services llm` names it and its worker."
+              runbook: docs/guides/monitoring.md#services
+      - {eval_time: 40m, alertname: PortwardenServiceRestarts}
   - name: a rollout within its budget spans an election
     interval: 1m
     input_series:

@@ -296,7 +296,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The rollout or the drain of the service {{ $labels.service }} does not advance
-          description: "Its old servers still work. `portwarden services {{ $labels.service }}` shows the cause."
+          description: "It has its count. `portwarden services {{ $labels.service }}` shows the cause."
           runbook: docs/guides/monitoring.md#services
       - alert: PortwardenServiceAbandoned
         expr: max by (cluster, service, caller) (portwarden_service_abandoned) == 1
@@ -304,5 +304,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: No scheduler calls for the service {{ $labels.service }}
-          description: "Nothing replaces a server that fails. `portwarden services {{ $labels.service }}` shows how to stop them."
+          description: "Nothing replaces a server that fails. `portwarden services {{ $labels.service }}` shows how to delete it."
+          runbook: docs/guides/monitoring.md#services
+      - alert: PortwardenServiceRestarts
+        # The servers of one dead worker end together, so the rule counts the scrapes with a restart.
+        expr: sum by (cluster, service, caller) (changes(portwarden_service_restarts_total[30m])) >= 5
+        labels: {severity: warning}
+        annotations:
+          summary: The servers of the service {{ $labels.service }} keep failing
+          description: >-
+            {{ with printf "portwarden_service_last_exit_code{cluster=%q,service=%q,caller=%q}" $labels.cluster $labels.service $labels.caller | query -}}
+            The last one exited with {{ . | first | value }}. {{ end }}`portwarden services {{ $labels.service }}` names it and its worker.
           runbook: docs/guides/monitoring.md#services

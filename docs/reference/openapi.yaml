@@ -3240,6 +3240,27 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+    FailedServer:
+      type: object
+      description: A server that has run and failed.
+      required:
+      - name
+      - worker
+      - atMs
+      properties:
+        name:
+          type: string
+        worker:
+          type: string
+        atMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The Unix time of its end.
+        exitCode:
+          format: int32
+          type: integer
+          description: 'Absent: no `run` has reported one, for example because the machine has died.'
     Finding:
       type: object
       description: The agent's answer to an inquiry.
@@ -4783,7 +4804,7 @@ components:
         Clients must accept kinds of later versions.
 
         - `DISAGREEMENT`: A recent call had another count, version or claim.
-        - `START_FAILED`: A server of the caller's version has ended or become unhealthy before `min_ready_ms`, or no `run` has collected it.
+        - `START_FAILED`: A server of the caller's version has ended or become unhealthy before `min_ready_ms`, or no `run` has collected it. The release of a grant that no `run` has collected counts too.
         - `QUEUED`: A claim waits in the queue.
         - `REFUSED`: The claim can neither be granted nor wait, for example because no GPU is large enough.
         - `NO_ROOM`: A server should be replaced, but keeps running. No extra server fits, and it is not safe to stop this one first.
@@ -5182,6 +5203,7 @@ components:
       - complete
       - obstacles
       - summary
+      - proven
       properties:
         count:
           format: int64
@@ -5203,7 +5225,9 @@ components:
           description: The number of ACTIVE servers that have the caller's version and claim.
         complete:
           type: boolean
-          description: The service has exactly the servers that the caller has requested. All are ACTIVE, and none has to move.
+          description: |-
+            The service has exactly the servers that the caller has requested. All are ACTIVE, and none has to move. A new server
+            can still fail: a deployment has succeeded once `proven` also equals `count`.
         obstacles:
           items:
             $ref: '#/components/schemas/Obstacle'
@@ -5212,6 +5236,12 @@ components:
         summary:
           type: string
           description: All of this as a sentence for people, such as "3 of 4 ready; the last failed start, on gpu2, exited with 1".
+        proven:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The number of `up_to_date` servers that have passed all their checks for `min_ready_ms`.
     QuarantineRequest:
       type: object
       description: Either `ports` or `gpus` must be set, not both.
@@ -5971,6 +6001,10 @@ components:
       - obstacles
       - summary
       - servers
+      - id
+      - claimHash
+      - stuck
+      - restarts
       properties:
         name:
           type: string
@@ -6032,6 +6066,37 @@ components:
             $ref: '#/components/schemas/Allocation'
           type: array
           description: Only if the request has a name. As in ReconcileResponse.
+        id:
+          type: string
+          description: The name with which Stop deletes the service after it has lost all servers. That request needs `for_good`, and no token.
+        proven:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: As in Progress, at the last call. Absent with `count`.
+        claimHash:
+          type: string
+          description: Identifies the claim of the last call. The label `portwarden/claim` of its servers has this value. Empty with `version`.
+        stuck:
+          type: boolean
+          description: |-
+            The service is not complete, and does not get closer. One of these holds:
+
+            - A start has failed, and so has a later attempt, without a newly proven or replaced server in between.
+            - No server has started, stopped or been on trial for 90 s. Outside a rollout, a wait in the queue counts as a start.
+            - No server was proven or replaced for 30 minutes plus `min_ready_ms`.
+        restarts:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The number of servers that have run and failed since the service was created: they have ended without a request, or
+            while they failed their checks. It survives elections and restarts, and is 0 below feature level 13.
+        lastFailure:
+          allOf:
+          - $ref: '#/components/schemas/FailedServer'
+          description: 'The last of these servers. Absent: there is none.'
     Service.State:
       enum:
       - STATE_UNSPECIFIED
@@ -6043,16 +6108,16 @@ components:
       - UNKNOWN
       type: string
       description: |-
-        A *rollout* replaces working servers, because of a new version or a drain. It stops to *advance* if a start fails, if
-        no server starts, stops or is being proven for 90 s, or if no old server ends for 30 minutes plus `min_ready_ms`.
+        A *rollout* replaces working servers, because of a new version or a drain. It *advances* unless the service is
+        `stuck`, or a start has failed since the last server was proven or replaced.
 
         Clients must accept states of later versions.
 
-        - `COMPLETE`: The service has exactly the wanted servers, and all replicas agree on them.
+        - `COMPLETE`: The service has exactly the wanted servers, all are proven, and all replicas agree on them.
         - `PROGRESSING`: The service changes as planned. It has its count, or lacks at most `max_unavailable` servers in a rollout that advances.
-        - `DEGRADED`: The service has fewer ready servers than that.
-        - `STUCK`: The service has its count, but its rollout does not advance.
-        - `ABANDONED`: The service has servers, and has had no call for 5 minutes. That time begins at the earliest with the election.
+        - `DEGRADED`: The service has fewer ready servers than that. If its count is unknown, no server is ready, starts or stops.
+        - `STUCK`: The service has its count, but is `stuck`.
+        - `ABANDONED`: The service was not deleted, and has had no call for 5 minutes. That time begins at the earliest with the election.
         - `UNKNOWN`: The leader has answered no call yet, for example after an election.
     SetFeatureLevelRequest:
       type: object
@@ -6441,6 +6506,7 @@ components:
       required:
       - revision
       - placeEnded
+      - serviceDeleted
       properties:
         allocation:
           allOf:
@@ -6453,6 +6519,9 @@ components:
         placeEnded:
           type: boolean
           description: As in ReleaseResponse.
+        serviceDeleted:
+          type: boolean
+          description: The request had `for_good` and the Service.id of a service without servers, and has deleted that service.
     SubmittedJob:
       type: object
       description: A job of `portwarden submit`.
@@ -6832,6 +6901,7 @@ components:
       - TICK
       - PLACE_ENDED
       - CREDENTIALS_CONFIRMED
+      - SERVICE_DELETED
       type: string
       description: |-
         Later versions can add kinds. To keep a copy of the allocations, a client needs none of them: it stores the
@@ -6868,6 +6938,7 @@ components:
         - `TICK`: The cluster clock has advanced. Only a watch with `ticks` gets this event.
         - `PLACE_ENDED`: A release or a stop has ended the place that a slot had kept. `reason` has the slot. A place that expires has no event.
         - `CREDENTIALS_CONFIRMED`: An operator has confirmed access tokens or certificates after a recovery or a restore.
+        - `SERVICE_DELETED`: A service of Reconcile was deleted. `reason` is its Service.id.
     Worker:
       type: object
       description: 'A worker: its configuration, and how much of it is in use.'

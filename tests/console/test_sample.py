@@ -61,6 +61,7 @@ def test_services_in_trouble_lead_to_their_causes(page: Page, link: str) -> None
     expect(rows.filter(has_text="erin/ocr")).to_be_hidden()
 
     page.get_by_role("link", name="erin/rerank").click()
+    expect(page.locator(".tile", has_text="Restarts")).to_contain_text("exit 1")
     page.get_by_role("listitem").get_by_role("link", name="erin/rerank-").click()
     expect(page.locator("main")).to_contain_text("exit code 1")
 

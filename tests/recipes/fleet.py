@@ -68,6 +68,8 @@ def create_network(machine: Machine, addresses: dict[str, str]) -> None:
 
 
 def new_cluster(machine: Machine, directory: Path, flags: list[str]) -> Cluster:
+    """The recipes describe real clusters, in which a stale replica counts for 20 s."""
+    flags = ["--outdated-after=20s", *flags]
     with patch.dict(os.environ, PORTWARDEN_BINARY=f"{PROGRAMS}/portwarden-node"):
         return Cluster(directory, host=NODES_ADDRESS, serve_flags=flags)
 

@@ -101,10 +101,13 @@ def test_alerts_lead_to_the_causes(machine: Machine) -> None:
 
     alerts = {("PortwardenServiceDegraded", name) for name in ["crash", "launcher", "model"]}
     alerts.add(("PortwardenServiceStuck", "rollout"))
-    wait_for(lambda: firing() == alerts, "the alerts", TIMEOUT, interval=1)
+    # Whether the two crashing services have restarted five times by then depends on the load.
+    restarts = {("PortwardenServiceRestarts", name) for name in ["crash", "rollout"]}
+    wait_for(lambda: firing() - restarts == alerts, "the alerts", TIMEOUT, interval=1)
     assert portwarden(machine, "services --check")[0] == 1
     assert portwarden(machine, "services rollout --check")[0] == 0
-    assert portwarden(machine, "services rollout --wait v2 --timeout 2s")[0] == 6
+    assert portwarden(machine, "services rollout --wait v3 --timeout 2s")[0] == 6
+    assert portwarden(machine, f"services rollout --wait v2 --timeout {TIMEOUT}s")[0] == 1
     assert portwarden(machine, "services typo")[0] == 3
 
     code, status = portwarden(machine, "status --check --members")

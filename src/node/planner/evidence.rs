@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use portwarden_table::InstanceName;
+use portwarden_table::{Allocation, InstanceName};
 
 /// A node and the planner's tests each have a source of these facts.
 pub trait Evidence {
@@ -13,6 +13,10 @@ pub trait Evidence {
     /// leader has received no report yet.
     fn checks_of(&self, name: &InstanceName) -> Option<Checks>;
 
+    /// The ports of a server on which its worker's agent has seen no listener. Empty without a
+    /// recent sample.
+    fn closed_ports_of(&self, held: &Allocation) -> Vec<u16>;
+
     /// Whether the access token or the certificate with this name no longer works.
     fn is_revoked(&self, caller: &str) -> bool;
 }
@@ -20,8 +24,10 @@ pub trait Evidence {
 /// The way in which a server has failed. The table does not store the ends of allocations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
-    /// No `run` has collected the grant.
+    /// No `run` has collected the grant in time.
     Uncollected,
+    /// The scheduler has released the grant before any `run` collected it.
+    NotLaunched,
     /// `description` is a predicate, such as "exited with 1".
     Ended { exit_code: Option<i32>, description: String },
     /// The server still exists, and has an unhealthy mark with this reason.

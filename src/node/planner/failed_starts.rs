@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_table::{Allocation, Claim, State, WorkerName, WorkerPhase, limits};
+use portwarden_table::{Allocation, Claim, Revision, State, WorkerName, WorkerPhase, limits};
 
 use crate::evidence::Failure;
 use crate::service::has_same_version;
@@ -45,6 +45,8 @@ pub(crate) struct FailedStarts(Vec<FailedStart>);
 pub(crate) struct FailedStart {
     pub claim: Arc<Claim>,
     pub worker: WorkerName,
+    /// The revision of its grant.
+    pub granted: Revision,
     /// Empty if the server had no GPUs, or has never run.
     gpus: BTreeSet<u32>,
     pub failure: Failure,
@@ -81,7 +83,7 @@ impl Avoid {
 impl FailedStarts {
     /// `took` is the time from the grant to the failure.
     pub fn record(&mut self, held: &Allocation, failure: Failure, took: Duration, now: Duration) {
-        let has_run = failure != Failure::Uncollected;
+        let has_run = !matches!(failure, Failure::Uncollected | Failure::NotLaunched);
         let gpus: BTreeSet<_> = held.gpus.iter().filter(|_| has_run).map(|gpu| gpu.index).collect();
         let is_same = |failed: &mut FailedStart| {
             failed.has_version_and_worker_of(held) && failed.gpus == gpus
@@ -90,7 +92,8 @@ impl FailedStarts {
 
         let (claim, worker, count) = (held.claim.clone(), held.worker.clone(), earlier + 1);
         let avoided_until = now + FAILURE_TTL.max(took * FAILURE_TTL_IN_STARTS);
-        self.0.push(FailedStart { claim, worker, gpus, failure, count, avoided_until });
+        let granted = held.grant.gang;
+        self.0.push(FailedStart { claim, worker, granted, gpus, failure, count, avoided_until });
         if self.0.len() > PLACES_MAX {
             self.0.remove(0);
         }

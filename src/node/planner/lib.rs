@@ -83,6 +83,7 @@ mod draft;
 mod evidence;
 mod failed_starts;
 mod health;
+mod identities;
 mod memory;
 mod obstacle;
 #[cfg(any(test, feature = "testing"))]
@@ -96,10 +97,12 @@ mod service;
 pub mod stop_checker;
 #[cfg(test)]
 mod tests;
+mod transition;
 
 pub use draft::Steps;
 pub use evidence::{Checks, Evidence, Failure};
-pub use health::{ABANDON_TIMEOUT, Health, Overview, Summary, servers_by_service};
+pub use health::{ABANDON_TIMEOUT, Health, Overview, Summary};
+pub use identities::{deletion, records_by_service, servers_by_service};
 pub use memory::Memory;
 pub use obstacle::{Obstacle, ObstacleKind};
 pub use report::{Report, report};

@@ -2,14 +2,18 @@
 
 use std::time::Duration;
 
-use portwarden_table::{Allocation, AllocationStatus, InstanceName, Refusal, WorkerName};
+use itertools::Itertools as _;
+use portwarden_table::{Allocation, AllocationStatus, InstanceName, Refusal, Worker, WorkerName};
 
 use crate::calls::{CALL_INTERVAL_MAX, DesiredState};
 use crate::evidence::Failure;
 use crate::failed_starts::FailedStart;
 use crate::memory::ServerHistory;
-use crate::servers::Server;
+use crate::servers::{Roster, Server};
 use crate::service::Service;
+
+/// Most ports that a sentence names.
+const PORTS_NAMED_MAX: usize = 4;
 
 /// `Obstacle.Kind` in allocator.proto describes each value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,6 +70,7 @@ impl Obstacle {
     pub(crate) fn start_failed(failed: &FailedStart, next_try_in: Option<Duration>) -> Obstacle {
         let (exit_code, description) = match &failed.failure {
             Failure::Uncollected => (None, "was not collected by any `run`".into()),
+            Failure::NotLaunched => (None, "was released before any `run` collected it".into()),
             Failure::Ended { exit_code, description } => (*exit_code, description.clone()),
             Failure::Unhealthy(reason) => (None, format!("became unhealthy: {reason}")),
         };
@@ -81,7 +86,20 @@ impl Obstacle {
         }
     }
 
-    pub(crate) fn refused(refusal: &Refusal) -> Obstacle {
+    pub(crate) fn refused(refusal: &Refusal, roster: &Roster) -> Obstacle {
+        // The planner keeps the replacement of an unreachable server off that server's worker. The
+        // refusal would blame an exclusion that the caller has not sent.
+        if let Refusal::NeverFits { name, .. } = refusal
+            && let Some((slot, _start)) = name.as_str().rsplit_once('.')
+            && let Some(lost) = slot.parse().ok().and_then(|slot| roster.unreachable_in(&slot))
+        {
+            let worker = lost.held.worker.clone();
+            let message = format!("worker {worker} is lost, and no other one can serve the claim");
+            return Obstacle {
+                worker: Some(worker),
+                ..Obstacle::new(ObstacleKind::Refused, message)
+            };
+        }
         Obstacle::new(ObstacleKind::Refused, refusal.to_string())
     }
 
@@ -140,6 +158,13 @@ impl Obstacle {
         Obstacle { name: Some(name.clone()), ..obstacle }
     }
 
+    /// `worker` is lost, and none of the other workers that the request accepts is ready.
+    pub(crate) fn queued_for_worker(name: &InstanceName, worker: &Worker) -> Obstacle {
+        let worker = worker.name.clone();
+        let reason = format!("worker {worker} is lost, and the claim accepts no ready one");
+        Obstacle { worker: Some(worker), ..Obstacle::queued(name, &reason) }
+    }
+
     /// Returns `None` unless the server should serve, and does not.
     pub(crate) fn not_serving(server: &Server) -> Option<Obstacle> {
         let predicate = match server.status {
@@ -188,6 +213,21 @@ impl Obstacle {
             }
         };
         Obstacle::about(ObstacleKind::Settling, &server.held, &predicate)
+    }
+
+    pub(crate) fn closed_ports(held: &Allocation, closed: &[u16]) -> Obstacle {
+        let ports = held.ports.iter().filter(|port| closed.contains(&port.number));
+        let mut ports = ports.map(|port| match held.port_name(port) {
+            Some(name) => format!("{} ({name})", port.number),
+            None => port.number.to_string(),
+        });
+        let named = ports.by_ref().take(PORTS_NAMED_MAX).join(", ");
+        let more = if ports.next().is_some() { " and more" } else { "" };
+        let predicate = format!(
+            "is starting, and does not listen on port {named}{more}; `run` waits for all ports \
+             unless it has `--listens any`"
+        );
+        Obstacle::about(ObstacleKind::Settling, held, &predicate)
     }
 
     pub(crate) fn awaiting_replicas(left: Duration) -> Obstacle {

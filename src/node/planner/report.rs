@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use itertools::Itertools as _;
-use portwarden_table::{Allocation, AllocationStatus, Millis, State};
+use portwarden_table::{Allocation, AllocationStatus, Millis, State, WorkerPhase};
 
-use crate::evidence::Evidence;
+use crate::evidence::{Checks, Evidence};
 use crate::memory::Memory;
 use crate::obstacle::Obstacle;
 use crate::revoked::server_of_revoked_token;
@@ -27,8 +27,11 @@ pub struct Report {
     pub count: usize,
     pub ready: usize,
     pub up_to_date: usize,
+    pub proven: usize,
     pub is_complete: bool,
     pub obstacles: Vec<Obstacle>,
+    /// The facts that keep the servers of a complete service from being proven.
+    pub(crate) obstacles_to_proof: Vec<Obstacle>,
     /// The caller stops all servers, and so has no version.
     stops_all: bool,
 }
@@ -84,6 +87,7 @@ pub fn report(
         obstacles.extend(waiting_request(state, &roster, unix_time));
         obstacles.extend(roster.servers.iter().find_map(Obstacle::not_serving));
     }
+    obstacles.extend(partly_listening(&roster, evidence));
     if !is_complete && obstacles.is_empty() {
         obstacles.extend(settling(service, &roster, memory));
     }
@@ -91,13 +95,23 @@ pub fn report(
     obstacles.sort_by_key(|obstacle| obstacle.kind);
     obstacles.dedup_by_key(|obstacle| obstacle.kind);
 
+    let is_proven = |server: &&Server| has_been_proven(server, service, memory, evidence);
+    let (proven, on_trial): (Vec<_>, Vec<_>) = ready().filter(is_up_to_date).partition(is_proven);
+    let mut obstacles_to_proof = Vec::new();
+    if is_complete && let Some(trial) = longest_trial(on_trial.iter().copied(), service, memory) {
+        obstacles_to_proof.extend(failed_start(service, &roster, memory));
+        obstacles_to_proof.push(trial);
+    }
+
     Report {
         to_start,
         count: memory.calls.count(),
         ready: ready().count(),
-        up_to_date: ready().filter(is_up_to_date).count(),
+        up_to_date: proven.len() + on_trial.len(),
+        proven: proven.len(),
         is_complete,
         obstacles,
+        obstacles_to_proof,
         stops_all: service.template.is_none(),
         servers: roster.servers.into_iter().map(|server| server.held).collect(),
     }
@@ -107,6 +121,18 @@ pub fn report(
 /// stay in the table for long, for example on a dead machine.
 pub(crate) fn is_managed(server: &Server) -> bool {
     !server.status.is_ending() || server.held.is_supervised()
+}
+
+/// A new leader has not seen the proof, but the server's `run` still reports the passed checks.
+fn has_been_proven(
+    server: &Server,
+    service: &Service,
+    memory: &Memory,
+    evidence: &impl Evidence,
+) -> bool {
+    let checks = evidence.checks_of(server.name());
+    memory.history_of(server, service.min_ready).was_proven
+        || matches!(checks, Some(Checks::PassedFor(span)) if span >= service.min_ready)
 }
 
 /// Chooses the uncollected grants that this caller should start.
@@ -150,24 +176,51 @@ fn failed_start(service: &Service, roster: &Roster, memory: &Memory) -> Option<O
 
 fn waiting_request(state: &State, roster: &Roster, unix_time: Millis) -> Option<Obstacle> {
     let first = roster.requests().min_by_key(|request| request.arrived)?;
+    let placement = &first.claims[0].placement;
+    let accepted = || state.workers_after(None).filter(|worker| placement.accepts(worker));
+    if accepted().all(|worker| worker.phase != WorkerPhase::Ready)
+        && let Some(worker) = accepted().find(|worker| worker.phase == WorkerPhase::Lost)
+    {
+        return Some(Obstacle::queued_for_worker(first.name(), worker));
+    }
+
     let reason = state.clone().wait_reason(first);
     Some(Obstacle::queued(first.name(), &reason.sentence(unix_time)))
 }
 
+/// Finds a starting server that listens on only some of its ports. One that listens on none is
+/// probably still loading.
+fn partly_listening(roster: &Roster, evidence: &impl Evidence) -> Option<Obstacle> {
+    let mut starting =
+        roster.counted().filter(|server| server.status == AllocationStatus::Starting);
+    starting.find_map(|Server { held, .. }| {
+        let closed = evidence.closed_ports_of(held);
+        (1..held.ports.len()).contains(&closed.len()).then(|| Obstacle::closed_ports(held, &closed))
+    })
+}
+
 /// Names the change that the next step waits for.
 fn settling(service: &Service, roster: &Roster, memory: &Memory) -> Option<Obstacle> {
-    let history = |server| memory.history_of(server, service.min_ready);
-    let is_changing =
-        |server: &&Server| server.status == AllocationStatus::Starting || server.is_shutting_down();
-    if let Some(server) = roster.servers.iter().find(is_changing) {
-        return Some(Obstacle::settling(server, history(server)));
+    if let Some(server) = roster.servers.iter().find(|server| server.is_changing()) {
+        return Some(Obstacle::settling(server, memory.history_of(server, service.min_ready)));
     }
     if !memory.calls.has_seen_all_replicas() {
         return Some(Obstacle::awaiting_replicas(memory.calls.all_replicas_seen_in()));
     }
 
+    longest_trial(roster.counted(), service, memory)
+}
+
+/// Names the server that is furthest from its proof.
+fn longest_trial<'a>(
+    servers: impl Iterator<Item = &'a Server>,
+    service: &Service,
+    memory: &Memory,
+) -> Option<Obstacle> {
+    let history = |server| memory.history_of(server, service.min_ready);
+
     // A new server goes first, because the next step never waits for the proof of an old one.
-    let unproven = roster.counted().filter(|server| !history(server).proven_in.is_zero());
+    let unproven = servers.filter(|server| !history(server).proven_in.is_zero());
     let last =
         unproven.max_by_key(|server| (!history(server).was_proven, history(server).proven_in))?;
     Some(Obstacle::settling(last, history(last)))

@@ -9,7 +9,7 @@ use portwarden_identity::is_user_name;
 use portwarden_table::State;
 
 use crate::evidence::Evidence;
-use crate::health::servers_by_service;
+use crate::identities::servers_by_service;
 use crate::memory::Memory;
 use crate::obstacle::Obstacle;
 use crate::report::is_managed;

@@ -542,7 +542,8 @@ impl Planner<'_> {
             return false;
         }
         let result = self.try_step(step);
-        self.obstacles.extend(result.as_ref().err().map(Obstacle::refused));
+        self.obstacles
+            .extend(result.as_ref().err().map(|why| Obstacle::refused(why, &self.roster)));
         result.is_ok()
     }
 

@@ -49,6 +49,11 @@ impl Server {
         }
     }
 
+    /// Whether the server is starting or shutting down.
+    pub fn is_changing(&self) -> bool {
+        self.status == AllocationStatus::Starting || self.is_shutting_down()
+    }
+
     /// Whether a `run` is shutting the server down, so that its place will soon be free.
     pub fn is_shutting_down(&self) -> bool {
         self.status.is_ending() && self.held.is_supervised() && !self.held.overdue

@@ -81,7 +81,7 @@ pub(crate) struct Template {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Version {
     pub name: LabelValue,
-    claim_hash: LabelValue,
+    pub claim_hash: LabelValue,
 }
 
 impl Version {

@@ -19,3 +19,6 @@ pub const SERVICES_LEVEL: u32 = 12;
 /// The level from which a late copy of a setting changes nothing, a restored cluster distrusts the
 /// credentials of clients, and a port conflict frees no GPU without evidence.
 pub const GUARDS_LEVEL: u32 = 13;
+
+/// The level from which the table has a record of each service of `Reconcile`.
+pub const SERVICE_RECORDS_LEVEL: u32 = 13;

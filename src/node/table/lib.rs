@@ -133,6 +133,7 @@ pub use state::port_pool::{PastPortState, Pool, PoolRecord, PortUnavailable, Qua
 pub use state::port_states::Kept;
 pub use state::queue::scans::Scan;
 pub use state::servers::{RECONCILED_LABEL, SERVICE_LABEL};
+pub use state::service_records::{FailedServer, ServiceKey, ServiceRecord};
 pub use state::worker::{Gpu, HeldAmounts, Worker, WorkerPhase};
 #[cfg(any(test, feature = "testing"))]
 pub use testing::{lab, make, promises};

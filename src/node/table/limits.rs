@@ -114,6 +114,10 @@ pub const CONTAINER_ID_MIN_BYTES: usize = 12;
 pub const CONTAINER_ID_MAX_BYTES: usize = 64;
 /// Most tombstones in the table.
 pub const TOMBSTONES_MAX: usize = 10_000;
+/// Most services of one caller that have a record, and most of all callers. A further service
+/// works, but observers see neither its restarts nor the loss of its last server.
+pub const SERVICE_RECORDS_PER_CALLER_MAX: u64 = 1024;
+pub const SERVICE_RECORDS_MAX: usize = 65_536;
 /// Most replaced clusters that a table records. A further replacement drops the oldest one.
 pub const PREDECESSORS_MAX: usize = 8;
 /// Most access tokens in the cluster. All of them fit into one response.

@@ -208,7 +208,7 @@ fn plan(settings: &Settings, id: u16) -> anyhow::Result<Plan> {
         )));
     }
     plan.config.id = id.into();
-    plan.config.lifecycle.desired_state_ttl = DESIRED_STATE_TTL;
+    plan.config.lifecycle.desired_state_ttl = settings.outdated_after.unwrap_or(DESIRED_STATE_TTL);
     let addresses = [&mut plan.clients, &mut plan.peers].into_iter().chain(&mut plan.http);
     // With port 0, the system chooses a free port for each node.
     for address in addresses.filter(|address| address.port() != 0) {

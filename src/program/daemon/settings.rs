@@ -83,6 +83,10 @@ pub struct Settings {
     /// How long to quarantine a conflicting port on a worker without an agent [default: 5m]
     #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Timeouts")]
     pub quarantine: Option<Duration>,
+    /// How long the count, the version and the claim of a service stay wanted after their last
+    /// call; it must outlast the restart of a scheduler [default: 20s; of dev: 3s]
+    #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Timeouts")]
+    pub outdated_after: Option<Duration>,
 
     /// Write a snapshot after this many log entries; the log keeps about twice as many [default:
     /// 20000]
@@ -141,7 +145,7 @@ impl Settings {
             zombie_after: self.zombie_after.unwrap_or(default.zombie_after),
             worker_lost_after: self.worker_lost_after.unwrap_or(default.worker_lost_after),
             quarantine: self.quarantine.unwrap_or(default.quarantine),
-            ..default
+            desired_state_ttl: self.outdated_after.unwrap_or(default.desired_state_ttl),
         }
     }
 

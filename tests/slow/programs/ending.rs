@@ -16,7 +16,10 @@ fn gpu_is_granted_again_only_after_its_holder_has_ended() {
     let mut run = run_server(&cluster, "a", &["--ports", "1", "--gpus", "1"]);
     assert!(wait_until_bound(&cluster, "a")["program"].is_string());
     let stopped = cluster.line("stop a --reason maintenance -o json").ok();
-    assert_eq!(stopped, json!({"stopped": ["a"], "stopping": [], "ended_places": []}));
+    assert_eq!(
+        stopped,
+        json!({"stopped": ["a"], "stopping": [], "ended_places": [], "deleted_services": []})
+    );
     assert_eq!(run.ended(), 143, "{}", run.stderr());
     run.wait_for_stderr("portwarden: a was asked to stop: maintenance");
     assert_eq!(run.stderr().matches("asked to stop").count(), 1, "{}", run.stderr());

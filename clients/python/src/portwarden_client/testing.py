@@ -41,6 +41,7 @@ class Cluster:
     """Nodes with the ids from 1, on free ports. They run for the duration of a `with` block.
 
     Their data and logs are in `directory`. `serve_flags` are further flags of `portwarden serve`.
+    As in `portwarden dev`, new settings of a service take effect after 3 s (`--outdated-after`).
     """
 
     endpoints: list[str]
@@ -106,6 +107,8 @@ class Cluster:
         # A new founder at an unused address need not listen for former members.
         is_new = len(self._peers) == 1 and not (self.directory / f"node{id}.log").exists()
         variables = {"PORTWARDEN_IGNORE_OTHER_CLUSTERS": "true"} if is_new else {}
+        # A flag in `serve_flags` overrides the variable.
+        variables["PORTWARDEN_OUTDATED_AFTER"] = "3s"
         self._nodes[id] = self._spawn(f"node{id}", "serve", *flags, **variables)
 
     def kill(self, id: int) -> None:

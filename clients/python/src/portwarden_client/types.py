@@ -548,6 +548,9 @@ class Progress:
     obstacles: list[Obstacle] = field(default_factory=list)
     summary: str = ""
     """All of this as a sentence for people."""
+    proven: int = 0
+    """The number of `up_to_date` servers that have passed all their checks for `min_ready`. A
+    deployment has succeeded once it is `complete`, and this equals `count`."""
 
 
 @dataclass(frozen=True)

@@ -277,12 +277,13 @@ impl Write for Stop {
 
     fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::StopResponse> {
         let place_ended = matches!(outcome, Outcome::VacancyEnded);
+        let service_deleted = matches!(outcome, Outcome::ServiceDeleted);
         let allocation = match outcome {
             Outcome::Stopping(allocation) => allocation.map(|a| convert::allocation(&a, lookup)),
-            Outcome::Cancelled | Outcome::VacancyEnded => None,
+            Outcome::Cancelled | Outcome::VacancyEnded | Outcome::ServiceDeleted => None,
             _ => return None,
         };
-        Some(v1::StopResponse { allocation, revision, place_ended })
+        Some(v1::StopResponse { allocation, revision, place_ended, service_deleted })
     }
 }
 

@@ -135,6 +135,7 @@ impl Round {
         let now = self.turn.created.elapsed();
         let evidence = NodeEvidence { services: &self.services, call: &self.call };
         let mut plan = planner::plan(state, &self.call, &mut self.turn.memory, now, &evidence);
+        plan.steps.stops.extend(planner::deletion(state, &self.call));
         if std::mem::take(&mut self.turn.is_beyond_limit) {
             plan.obstacles.push(Obstacle::too_many_services(SERVICES_PER_IDENTITY_MAX));
         }
@@ -251,11 +252,9 @@ impl Evidence for NodeEvidence<'_> {
         let caller = self.call.caller.as_ref().map(|caller| &*caller.name);
         let failures = self.services.node().failures_of(caller);
         let failure = failures.iter().find(|failure| failure.claim.name == *name)?;
-        if failure.stage == Stage::Uncollected {
-            return Some(planner::Failure::Uncollected);
-        }
-
         let exit_code = match failure.cause {
+            FailureCause::NotLaunched => return Some(planner::Failure::NotLaunched),
+            _ if failure.stage == Stage::Uncollected => return Some(planner::Failure::Uncollected),
             FailureCause::Exited(code) => Some(code),
             FailureCause::TimedOut(_) | FailureCause::Reclaimed(_) => None,
         };
@@ -272,6 +271,10 @@ impl Evidence for NodeEvidence<'_> {
         };
         let report = self.services.check_reports.of(name);
         report.or_else(|| is_silent().then_some(Checks::PassedFor(Duration::ZERO)))
+    }
+
+    fn closed_ports_of(&self, held: &Allocation) -> Vec<u16> {
+        self.services.node().closed_ports_of(held)
     }
 
     fn is_revoked(&self, caller: &str) -> bool {
@@ -351,6 +354,7 @@ fn progress(report: &Report) -> v1::Progress {
         count: report.count as u32,
         ready: report.ready as u32,
         up_to_date: report.up_to_date as u32,
+        proven: report.proven as u32,
         complete: report.is_complete,
         obstacles: report.obstacles.iter().map(obstacle).collect(),
         summary: report.summary(),

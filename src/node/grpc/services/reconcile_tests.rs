@@ -9,7 +9,7 @@ use portwarden_identity::{CertificateId, Principal, Role, Scope};
 use portwarden_planner::Checks;
 use portwarden_proto::{methods, v1};
 use portwarden_server::{LocalCalls as _, Sender};
-use portwarden_table::{Quota, make};
+use portwarden_table::{Quota, Token, make};
 use prost::Message as _;
 use tokio::time::Instant;
 use tonic_types::StatusExt as _;
@@ -139,6 +139,19 @@ async fn claim_waits_within_the_quota_of_its_caller() {
     let response = call(&node, "bob", urgent).await;
     assert_eq!(response.progress.unwrap().obstacles[0].kind(), v1::obstacle::Kind::Refused);
     assert_eq!(response.servers, []);
+}
+
+#[tokio::test]
+async fn released_grant_is_a_failed_start_on_its_worker() {
+    let node = TestNode::start().await;
+    node.apply(make::register("x", make::spec(&[("service", 41_000, 41_063)], &[]))).await;
+    let first = call(&node, "ann", request("llm", 1)).await.to_start.remove(0);
+    node.apply(make::release(&first.name, Token(first.token))).await;
+
+    let response = call(&node, "ann", request("llm", 1)).await;
+    assert_ne!(response.to_start[0].worker, first.worker);
+    let failed = response.progress.unwrap().obstacles.remove(0);
+    assert_eq!((failed.kind(), failed.worker), (v1::obstacle::Kind::StartFailed, first.worker));
 }
 
 #[tokio::test(start_paused = true)]

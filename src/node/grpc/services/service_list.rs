@@ -1,4 +1,5 @@
-//! `Allocator.ListServices`: combines the servers in the table with the last call for each service.
+//! `Allocator.ListServices`: combines the servers and the record of each service in the table with
+//! its last call.
 //!
 //! It never waits for the turn of a service, and does not count as a call. The table has an index
 //! of the servers, so other allocations cost nothing.
@@ -9,11 +10,11 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_listener::connections::Caller;
 use portwarden_planner::{
-    ABANDON_TIMEOUT, Health, Overview, ServiceId, Summary, servers_by_service,
+    ABANDON_TIMEOUT, Health, Overview, ServiceId, Summary, records_by_service, servers_by_service,
 };
 use portwarden_proto::{methods, ms, v1};
 use portwarden_server::CallError;
-use portwarden_table::{Allocation, Invalid, LabelValue, State};
+use portwarden_table::{Allocation, FailedServer, Invalid, LabelValue, ServiceRecord, State};
 use prost::Message as _;
 use tonic::Status;
 
@@ -114,7 +115,7 @@ fn page(
     v1::ListServicesResponse { revision: state.revision.0, ..response }
 }
 
-/// Returns the groups that have servers or calls, in order.
+/// Returns the groups that have servers, records or calls, in order.
 pub(super) fn groups<'a>(
     state: &'a State,
     calls: &'a LastCalls,
@@ -122,7 +123,9 @@ pub(super) fn groups<'a>(
 ) -> impl Iterator<Item = Group> + 'a {
     let called = calls.by_service.keys().map(|id| (id.name.clone(), id.caller.clone()));
     let called = called.skip_while(move |group| from.is_some_and(|from| group < from));
-    state.services_from(from).cloned().merge(called).dedup()
+    let recorded = state.service_records_from(from);
+    let recorded = recorded.map(|record| (record.key.name.clone(), record.key.caller.clone()));
+    state.services_from(from).cloned().merge(recorded).merge(called).dedup()
 }
 
 /// One service, with the facts from the table and from the leader's memory.
@@ -130,6 +133,7 @@ pub(super) struct Found<'a> {
     pub id: ServiceId,
     pub overview: Overview,
     pub summary: Option<&'a Summary>,
+    pub record: Option<Arc<ServiceRecord>>,
     /// The age of the last call. Without a summary, the call may be older.
     pub last_call: Duration,
     servers: Vec<Arc<Allocation>>,
@@ -141,17 +145,20 @@ pub(super) fn services_of<'a>(
     (name, caller): &Group,
 ) -> Vec<Found<'a>> {
     let mut services = servers_by_service(state, name, caller);
+    let records = records_by_service(state, name, caller);
     let first = ServiceId { name: name.clone(), caller: caller.clone(), worker: None };
     let called = calls.by_service.range(first..).map(|(id, _)| id);
-    for id in called.take_while(|id| id.name == *name && id.caller == *caller) {
+    let called = called.take_while(|id| id.name == *name && id.caller == *caller);
+    for id in called.chain(records.keys()) {
         services.entry(id.clone()).or_default();
     }
 
     let describe = |(id, servers): (ServiceId, Vec<_>)| {
         let last_call = calls.age_of(&id);
         let summary = calls.by_service.get(&id).and_then(|call| call.summary.as_deref());
-        let overview = Overview::new(state, &servers, summary, last_call.min(calls.reachable_for))?;
-        Some(Found { id, overview, summary, last_call, servers })
+        let (record, silence) = (records.get(&id).cloned(), last_call.min(calls.reachable_for));
+        let overview = Overview::new(state, &servers, record.is_some(), summary, silence)?;
+        Some(Found { id, overview, summary, record, last_call, servers })
     };
     services.into_iter().filter_map(describe).collect()
 }
@@ -174,6 +181,7 @@ impl Found<'_> {
         let obstacles = current.into_iter().flat_map(|last| last.obstacles_after(self.last_call));
         let obstacles = obstacles.map(|found| obstacle(&found)).collect_vec();
         let version = summary.and_then(Summary::version);
+        let claim_hash = summary.and_then(Summary::claim_hash);
 
         v1::Service {
             name: id.name.to_string(),
@@ -191,21 +199,50 @@ impl Found<'_> {
             summary: self.explain(&obstacles),
             obstacles,
             servers: Vec::new(),
+            id: self.id_to_delete(),
+            proven: summary.map(|summary| summary.proven as u32),
+            claim_hash: claim_hash.map(ToString::to_string).unwrap_or_default(),
+            stuck: overview.is_stuck,
+            restarts: self.restarts(),
+            last_failure: self.last_failure().map(failed_server),
         }
     }
 
-    fn explain(&self, obstacles: &[v1::Obstacle]) -> String {
-        match self.overview.health {
-            Health::Abandoned => format!(
-                "no call for {} minutes or more; start its scheduler, or stop its servers with \
-                 `portwarden stop --prefix {} --for-good`",
-                ABANDON_TIMEOUT.as_secs() / 60,
-                self.id.prefix()
-            ),
-            Health::Unknown => {
-                "the count is unknown until the next call, as after each election".into()
-            }
-            _ => obstacles.iter().map(|obstacle| &obstacle.message).join("; "),
-        }
+    pub fn restarts(&self) -> u64 {
+        self.record.as_ref().map_or(0, |record| record.restarts)
     }
+
+    pub fn last_failure(&self) -> Option<&FailedServer> {
+        self.record.as_ref()?.last_failure.as_ref()
+    }
+
+    fn id_to_delete(&self) -> String {
+        self.id.prefix().trim_end_matches('-').into()
+    }
+
+    fn explain(&self, obstacles: &[v1::Obstacle]) -> String {
+        let silence = match self.overview.health {
+            Health::Abandoned => {
+                format!("no call for {} minutes or more", ABANDON_TIMEOUT.as_secs() / 60)
+            }
+            Health::Degraded if self.summary.is_none() => "no call since the election".into(),
+            Health::Unknown => {
+                return "the count is unknown until the next call, as after each election".into();
+            }
+            _ => return obstacles.iter().map(|obstacle| &obstacle.message).join("; "),
+        };
+
+        let (action, target) = match self.overview.workers {
+            0 => ("delete the service", self.id_to_delete()),
+            _ => ("stop its servers", format!("--prefix {}", self.id.prefix())),
+        };
+        format!(
+            "{silence}; start its scheduler, or {action} with `portwarden stop {target} --for-good`"
+        )
+    }
+}
+
+fn failed_server(FailedServer { name, worker, at, exit_code }: &FailedServer) -> v1::FailedServer {
+    let (name, worker) = (name.to_string(), worker.to_string());
+    v1::FailedServer { name, worker, at_ms: at.0, exit_code: *exit_code }
 }

@@ -10,8 +10,7 @@ use portwarden_proto::methods::{self, Method};
 use portwarden_proto::v1;
 use portwarden_proto::v1::service::State;
 use portwarden_server::LocalCalls as _;
-use portwarden_table::Command;
-use portwarden_table::Leader;
+use portwarden_table::{Command, Leader, Token, make};
 use prost::Message;
 use tokio::time::{Instant, advance};
 
@@ -41,12 +40,17 @@ async fn list(node: &TestNode, name: &str) -> Vec<v1::Service> {
     page(node, v1::ListServicesRequest { name: name.into(), ..Default::default() }).await.services
 }
 
-async fn start_server(node: &TestNode, caller: Arc<Principal>, service: &str) {
+/// Starts the only server of a service, and proves it.
+async fn start_server(node: &TestNode, caller: Arc<Principal>, service: &str) -> v1::Allocation {
     let mut response = send(node, caller.clone(), methods::RECONCILE, on("w", service)).await;
-    let v1::Allocation { name, token, .. } = response.to_start.remove(0);
-    let confirm = v1::ConfirmRequest { name, token, ..Default::default() };
+    let server = response.to_start.remove(0);
+    let v1::Allocation { name, uid, token, .. } = server.clone();
+    let confirm = v1::ConfirmRequest { name: name.clone(), token, ..Default::default() };
     send(node, caller.clone(), methods::CONFIRM, confirm).await;
+    let checks = v1::ReportChecksRequest { name, uid, passed_for_ms: Some(60_000) };
+    send(node, caller.clone(), methods::REPORT_CHECKS, checks).await;
     send(node, caller, methods::RECONCILE, on("w", service)).await;
+    server
 }
 
 /// A request for one server on this worker. Only `w` exists.
@@ -108,6 +112,38 @@ async fn service_without_servers_is_listed_while_it_is_called() {
     assert_eq!(node.state().revision, revision);
 
     advance(ABANDON_TIMEOUT).await;
+    assert_eq!(list(&node, "").await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn service_that_has_lost_everything_is_listed_with_its_restarts_until_it_is_deleted() {
+    let old = TestNode::start().await;
+    for code in [1, 137] {
+        let server = start_server(&old, scheduler("ann", ""), "llm").await;
+        old.apply(make::release_exited(&server.name, Token(server.token), code)).await;
+    }
+
+    // This leader has neither the memory nor the log of the old one.
+    let node = TestNode::restored(&old.state()).await;
+    for state in [State::Degraded, State::Abandoned] {
+        let [lost] = list(&node, "").await.try_into().unwrap();
+        assert_eq!((lost.state(), lost.restarts), (state, 2));
+        assert_eq!(lost.last_failure.unwrap().exit_code, Some(137));
+        assert!(lost.summary.contains(&format!("stop {} --for-good", lost.id)), "{}", lost.summary);
+
+        let text = ServiceMetrics::new(node.services.clone()).render();
+        for (name, value) in [("degraded", 1), ("restarts_total", 2), ("last_exit_code", 137)] {
+            let series = format!("portwarden_service_{name}{{service=\"llm\",caller=\"ann\"}}");
+            assert!(text.contains(&format!("{series} {value}\n")), "{text}");
+        }
+        advance(ABANDON_TIMEOUT).await;
+    }
+
+    let stop_all =
+        v1::ReconcileRequest { service: "llm".into(), stop_all: true, ..Default::default() };
+    call(&node, "bob", stop_all.clone()).await;
+    assert_eq!(list(&node, "").await.len(), 1);
+    assert!(call(&node, "ann", stop_all).await.progress.unwrap().complete);
     assert_eq!(list(&node, "").await, []);
 }
 

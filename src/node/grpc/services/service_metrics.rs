@@ -1,13 +1,13 @@
-//! The gauges of each service. Only the leader has their series.
+//! The metrics of each service. Only the leader has their series.
 //!
 //! The recorder of the other metrics never drops a series, and a service can be deleted. So each
-//! scrape renders these gauges anew.
+//! scrape renders these metrics anew.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use portwarden_planner::{Health, ServiceId};
+use portwarden_planner::{Health, Overview, ServiceId};
 
 use super::service_list::{Found, groups, services_of};
 use super::service_turns::{LastCalls, SERVICES_PER_IDENTITY_MAX};
@@ -18,38 +18,49 @@ use super::state::Services;
 const IDENTITIES_MAX: usize = 256;
 const OMITTED: &str = "portwarden_services_omitted";
 
-/// The name, the description and the value of a gauge. An unknown value has no series.
-type Gauge = (&'static str, &'static str, fn(&Found) -> Option<u64>);
+/// The name, the description and the value of a metric. An unknown value has no series.
+type Metric = (&'static str, &'static str, fn(&Found) -> Option<i64>);
 
-const GAUGES: [Gauge; 7] = [
+const METRICS: [Metric; 9] = [
     ("portwarden_service_wanted_servers", "Servers that the scheduler wants", |found| {
-        found.summary.map(|summary| summary.count as u64)
+        found.summary.map(|summary| summary.count as i64)
     }),
     ("portwarden_service_ready_servers", "Active servers", |found| {
-        Some(found.overview.ready as u64)
+        Some(found.overview.ready as i64)
     }),
     ("portwarden_service_up_to_date_servers", "Active servers of the wanted version", |found| {
-        found.overview.up_to_date.map(|number| number as u64)
+        found.overview.up_to_date.map(|number| number as i64)
     }),
     (
         "portwarden_service_last_call_seconds",
         "Age of the last call, or of the election if there has been none since",
-        |found| Some(found.last_call.as_secs()),
+        |found| Some(found.last_call.as_secs() as i64),
     ),
     (
         "portwarden_service_degraded",
         "1 if the service is below its count, beyond the budget of a rollout that advances",
-        |found| Some((found.overview.health == Health::Degraded).into()),
+        |found| Some(is_degraded(&found.overview).into()),
     ),
     (
         "portwarden_service_stuck",
-        "1 if the service has its count, but its rollout or its drain does not advance",
+        "1 if the service has its count, but does not get closer to being complete",
         |found| Some((found.overview.health == Health::Stuck).into()),
     ),
-    ("portwarden_service_abandoned", "1 if the service has servers, but no calls", |found| {
+    ("portwarden_service_abandoned", "1 if the service is neither called nor deleted", |found| {
         Some((found.overview.health == Health::Abandoned).into())
     }),
+    ("portwarden_service_restarts_total", "Servers that have run and failed", |found| {
+        Some(found.restarts() as i64)
+    }),
+    ("portwarden_service_last_exit_code", "Exit code of the last server that failed", |found| {
+        found.last_failure()?.exit_code.map(i64::from)
+    }),
 ];
+
+/// An outage must not become a mere warning because its scheduler is down too.
+fn is_degraded(&Overview { health, ready, .. }: &Overview) -> bool {
+    health == Health::Degraded || health == Health::Abandoned && ready == 0
+}
 
 type Identity = Option<Arc<str>>;
 
@@ -64,7 +75,7 @@ impl ServiceMetrics {
         ServiceMetrics { services, identities: BTreeSet::new() }
     }
 
-    /// Returns the gauges in the text format of Prometheus.
+    /// Returns the metrics in the text format of Prometheus.
     pub fn render(&mut self) -> String {
         // A leader without a quorum receives no calls, and may already have a successor.
         let node = self.services.node();
@@ -75,7 +86,7 @@ impl ServiceMetrics {
 
         let mut text = header(OMITTED, "Services without series, because of their limits");
         let _ = writeln!(text, "{OMITTED} {omitted}");
-        for (name, description, value_of) in GAUGES {
+        for (name, description, value_of) in METRICS {
             text += &header(name, description);
             for (found, labels) in shown.iter().zip(&labels) {
                 if let Some(value) = value_of(found) {
@@ -124,7 +135,8 @@ impl ServiceMetrics {
 }
 
 fn header(name: &str, description: &str) -> String {
-    format!("# HELP {name} {description}\n# TYPE {name} gauge\n")
+    let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+    format!("# HELP {name} {description}\n# TYPE {name} {kind}\n")
 }
 
 fn labels(ServiceId { name, caller, worker }: &ServiceId) -> String {

@@ -177,6 +177,9 @@ pub(crate) fn watch_event(
             v1::WatchEvent { reason: name.to_string(), ..shown(Kind::CertificatesRevoked) }
         }
         Event::CredentialsConfirmed => shown(Kind::CredentialsConfirmed),
+        Event::ServiceDeleted(id) => {
+            v1::WatchEvent { reason: id.to_string(), ..shown(Kind::ServiceDeleted) }
+        }
         Event::FeatureLevel(level) => {
             v1::WatchEvent { reason: format!("level {level}"), ..shown(Kind::FeatureLevel) }
         }

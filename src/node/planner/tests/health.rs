@@ -1,7 +1,8 @@
 //! Follows the health that an observer sees in each second.
 
 use itertools::{Itertools as _, iproduct};
-use portwarden_table::{WorkerPhase, make};
+use portwarden_table::WorkerPhase;
+use portwarden_table::make::{self, Ask as _};
 
 use super::program::Fault;
 use super::world::{self, World};
@@ -154,5 +155,141 @@ fn no_budget_and_no_supported_interval_raises_an_alarm_in_a_rollout_or_a_drain()
         let case = (max_surge, max_unavailable, interval_s, is_drain, election_s);
         assert!(!seen.contains(&Degraded) && !seen.contains(&Stuck), "{case:?}: {seen:?}");
         assert_eq!(seen.last(), Some(&Complete), "{case:?}");
+    }
+}
+
+#[test]
+fn version_that_fails_before_its_proof_is_never_complete() {
+    for (count, gpus) in [(1, 1), (2, 1), (2, 2)] {
+        let mut world = World::default();
+        world.add_worker("w1", count * gpus, 24);
+        world.faults.insert("v1".into(), Fault::CrashesLater);
+        deploy(&mut world, count as u32, "v1");
+        assert!(!follow(&mut world, 300).contains(&Complete), "a new service of {count}");
+    }
+
+    // The only server is replaced in place, so no old one waits for the proof.
+    let mut world = complete(1, 1);
+    world.apply(&make::phase("w2", WorkerPhase::Cordoned));
+    world.faults.insert("v2".into(), Fault::CrashesLater);
+    deploy(&mut world, 1, "v2");
+    follow(&mut world, 2);
+    assert!(!follow(&mut world, 300).contains(&Complete));
+}
+
+#[test]
+fn single_failed_start_on_a_broken_worker_is_not_stuck() {
+    let mut world = World::default();
+    world.add_worker("w1", 1, 24);
+    deploy(&mut world, 1, "v1");
+    follow(&mut world, 100);
+
+    world.add_worker("w2", 2, 24);
+    world.add_worker("w3", 1, 24);
+    world.faults.insert("w2".into(), Fault::Crashes);
+    deploy(&mut world, 1, "v2");
+    assert_eq!(follow(&mut world, 300), [Complete, Progressing, Complete]);
+    assert!(world.timeline.iter().any(|line| line.contains("exited with 1")));
+}
+
+#[test]
+fn new_leader_needs_no_call_to_see_that_nothing_serves() {
+    let mut world = complete(1, 1);
+    world.remove_replica("a");
+    world.disconnect("w1");
+    world.elect();
+    assert_eq!(world.health(), Some(Degraded));
+}
+
+#[test]
+fn dead_worker_is_the_obstacle_if_no_other_one_can_serve_the_claim() {
+    let summary = |world: &World| world.replicas["a"].last.as_ref().unwrap().summary();
+    for (has_server, has_useless_worker) in [(true, false), (true, true), (false, false)] {
+        let mut world = World::default();
+        world.add_worker("w1", 1, 24);
+        if has_useless_worker {
+            world.add_worker("w2", 0, 24);
+        }
+        deploy(&mut world, 1, "v1");
+        follow(&mut world, if has_server { 100 } else { 0 });
+
+        world.disconnect("w1");
+        follow(&mut world, 10);
+        let summary = summary(&world);
+        assert!(summary.contains("worker w1 is lost") && !summary.contains("exclude"), "{summary}");
+    }
+}
+
+/// Returns the seconds until the service is stuck.
+fn stuck_after(world: &mut World, seconds: u64) -> Option<u64> {
+    (0..seconds).find(|_| {
+        world.advance_one_second();
+        world.overview().is_some_and(|overview| overview.is_stuck)
+    })
+}
+
+#[test]
+fn failing_version_is_stuck_in_a_rollout_and_in_a_new_service() {
+    let faults = [Fault::Crashes, Fault::CrashesLater, Fault::NeverReady, Fault::LoginHangs];
+    for (fault, gpus, is_rollout) in iproduct!(faults, [1, 2], [false, true]) {
+        let mut world = World::default();
+        world.add_worker("w1", gpus, 24);
+        if is_rollout {
+            deploy(&mut world, 1, "v1");
+            follow(&mut world, 100);
+        }
+        world.faults.insert("v2".into(), fault);
+        deploy(&mut world, 1, "v2");
+        let case = (fault, gpus, is_rollout);
+        assert!(stuck_after(&mut world, 200).is_some(), "{case:?}");
+
+        // The wait for a repaired version must not fail because of the broken one.
+        deploy(&mut world, 1, "v3");
+        follow(&mut world, 2);
+        assert_eq!(stuck_after(&mut world, 300), None, "{case:?}");
+        assert_eq!(world.health(), Some(Complete), "{case:?}");
+    }
+}
+
+#[test]
+fn claim_that_never_fits_is_stuck_sooner_than_one_that_waits_for_its_turn() {
+    for (gpus, expected) in [(0, 90..120), (1, 1860..1890)] {
+        let mut world = World::default();
+        world.add_worker("w1", gpus, 24);
+        if gpus > 0 {
+            world.add_job("train", world::Job::default());
+        }
+        deploy(&mut world, 1, "v1");
+        let seconds = stuck_after(&mut world, 2000).unwrap();
+        assert!(expected.contains(&seconds), "{seconds}");
+    }
+}
+
+#[test]
+fn service_that_has_lost_everything_stays_in_trouble_after_an_election() {
+    let mut world = complete(2, 1);
+    world.remove_replica("a");
+    for server in world.running() {
+        world.crash(&server, 137);
+    }
+    assert_eq!(follow(&mut world, 400), [Degraded, Abandoned]);
+
+    world.elect();
+    assert_eq!(follow(&mut world, 400), [Degraded, Abandoned]);
+}
+
+#[test]
+fn progress_names_the_closed_port_of_a_server_that_has_opened_another_one() {
+    for (fault, is_named) in [(None, false), (Some(Fault::NeverReady), true)] {
+        let mut world = World::default();
+        world.add_worker("w1", 1, 24);
+        world.faults.extend(fault.map(|fault| ("v1".into(), fault)));
+        let claim = world::claim(1, None).count(1);
+        world.set_replica("a", "ann", world::service("llm", 1, "v1", claim, 0));
+        follow(&mut world, 6);
+
+        let summary = world.replicas["a"].last.as_ref().unwrap().summary();
+        assert!(summary.contains("is starting"), "{summary}");
+        assert_eq!(summary.contains("does not listen on port 20001;"), is_named, "{summary}");
     }
 }

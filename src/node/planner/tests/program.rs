@@ -15,6 +15,7 @@ const UNHEALTHY_AFTER_S: u64 = 30;
 pub enum Fault {
     /// The server exits with 1 while it loads.
     Crashes,
+    /// The server opens only its first port, and never passes a check.
     NeverReady,
     /// The server exits with 2 once it has served for 10 s.
     CrashesLater,

@@ -202,11 +202,16 @@ impl World {
 
     /// The health of the only service, if it is listed.
     pub fn health(&self) -> Option<Health> {
+        Some(self.overview()?.health)
+    }
+
+    pub fn overview(&self) -> Option<Overview> {
         let servers = self.state.allocations_after(None).cloned().collect_vec();
         let last = self.summaries.values().next();
         let silence = Duration::from_secs(self.now - last.map_or(self.leader_since, |(_, at)| *at));
         let summary = last.map(|(summary, _)| summary);
-        Some(Overview::new(&self.state, &servers, summary, silence)?.health)
+        let has_record = self.state.service_records_from(None).next().is_some();
+        Overview::new(&self.state, &servers, has_record, summary, silence)
     }
 
     // Time.
@@ -519,6 +524,14 @@ impl Evidence for World {
 
     fn checks_of(&self, name: &InstanceName) -> Option<crate::Checks> {
         self.programs.get(name).filter(|_| !self.loses_check_reports)?.checks()
+    }
+
+    fn closed_ports_of(&self, held: &Allocation) -> Vec<u16> {
+        let is_serving =
+            self.programs.get(held.name()).is_some_and(|run| run.ready_since.is_some());
+        let has_one_open = self.fault_of(held) == Some(Fault::NeverReady);
+        let closed = held.ports.iter().skip(has_one_open.into()).filter(|_| !is_serving);
+        closed.map(|port| port.number).collect()
     }
 
     fn is_revoked(&self, caller: &str) -> bool {

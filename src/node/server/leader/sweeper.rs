@@ -102,6 +102,14 @@ impl Sweeper {
         usage::of_worker(state, worker, last.as_deref(), self.lifecycle.worker_lost_after)
     }
 
+    /// Returns the ports of an allocation on which its worker's last sample has shown no listener.
+    /// Only the leader has samples, and that of a lost worker does not count.
+    pub fn closed_ports_of(&self, held: &Allocation) -> Vec<u16> {
+        let last = self.samples.sweeps().measurement(&held.worker);
+        let last = last.filter(|last| last.received.elapsed() <= self.lifecycle.worker_lost_after);
+        last.map(|last| last.closed_ports_of(held)).unwrap_or_default()
+    }
+
     /// Returns the agent's reasons if a worker lacks GPUs that have never worked. Only the leader
     /// has them.
     pub fn why_gpus_are_missing(&self, worker: &WorkerName) -> Option<String> {

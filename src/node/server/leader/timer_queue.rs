@@ -433,6 +433,7 @@ impl TimerQueue {
             | Event::AccessToken { .. }
             | Event::Sizing(_)
             | Event::CredentialsConfirmed
+            | Event::ServiceDeleted(_)
             | Event::CertificatesRecorded(_)
             | Event::CertificatesRevoked(_) => {}
             Event::Worker(worker) => {

@@ -476,6 +476,11 @@ impl Node {
         self.parts.sweeper.is_vacated(held).await
     }
 
+    /// Returns the ports of an allocation on which its worker's agent has seen no listener.
+    pub fn closed_ports_of(&self, held: &portwarden_table::Allocation) -> Vec<u16> {
+        self.parts.sweeper.closed_ports_of(held)
+    }
+
     /// Returns the usage of the GPUs of a worker in `state`.
     pub fn usage(&self, state: &State, worker: &Worker) -> v1::WorkerUsage {
         self.parts.sweeper.usage(state, worker)

@@ -47,6 +47,9 @@ pub enum FailureCause {
     /// `run` has stopped the program at its `--start-timeout`. The text names the failing check.
     #[error("was not ready in time: {0}")]
     TimedOut(String),
+    /// A scheduler releases a grant whose `run` it cannot start.
+    #[error("was released before any `run` collected it")]
+    NotLaunched,
     #[error("was reclaimed: {0}")]
     Reclaimed(String),
 }
@@ -70,7 +73,7 @@ impl Failure {
         let cause = match why {
             ReleaseReason::Forced { .. } => return None,
             ReleaseReason::Reclaimed { reason, .. } => FailureCause::Reclaimed(reason.clone()),
-            // A scheduler that gives a grant back sends no exit code.
+            ReleaseReason::ByHolder if stage == Stage::Uncollected => FailureCause::NotLaunched,
             ReleaseReason::ByHolder => {
                 match (command.release_facts()?.exit_code()?, held.failed_check()) {
                     (_, Some(check)) if held.is_starting() => FailureCause::TimedOut(check.into()),
@@ -198,6 +201,11 @@ mod tests {
             "Starting, was not ready in time: /health: 503"
         );
 
+        for release in [make::release("llm.a", TOKEN), exit(255)] {
+            let text = describe(server(), &[release]);
+            assert_eq!(text, "Uncollected, was released before any `run` collected it");
+        }
+
         let reclaim = Command::Reclaim {
             name: make::instance("llm.a"),
             token: TOKEN,
@@ -215,7 +223,7 @@ mod tests {
             (server(), vec![collect(), make::stop("llm.a", TOKEN, ""), exit(143)]),
             (server(), vec![collect(), make::unlist("llm.a", TOKEN), exit(143)]),
             (server(), vec![collect(), make::force_now("llm.a", "")]),
-            (server(), vec![make::release("llm.a", TOKEN)]),
+            (server(), vec![make::stop("llm.a", TOKEN, "surplus")]),
             (job(), vec![collect(), exit(0)]),
             (Claim { holder: Holder::Scheduler, ..server() }, vec![exit(1)]),
         ] {

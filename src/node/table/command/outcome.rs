@@ -104,6 +104,8 @@ pub enum Outcome {
         changed: bool,
     },
     CredentialsConfirmed,
+    /// A stop for good has named a service without servers, and has deleted its record.
+    ServiceDeleted,
 }
 
 impl Outcome {
@@ -141,6 +143,7 @@ impl Outcome {
             | Outcome::AccessTokenRevoked { .. }
             | Outcome::Certificates { .. }
             | Outcome::CredentialsConfirmed
+            | Outcome::ServiceDeleted
             | Outcome::Sizing(_) => &[],
         }
     }
@@ -214,6 +217,8 @@ pub enum Event {
     VacancyEnded(Arc<Vacancy>),
     /// An operator has confirmed credentials that the cluster had inherited.
     CredentialsConfirmed,
+    /// The service of `Reconcile` with this id has lost its record.
+    ServiceDeleted(InstanceName),
 }
 
 impl Event {
@@ -245,6 +250,7 @@ impl Event {
             | Event::Tick(_)
             | Event::VacancyEnded(_)
             | Event::CredentialsConfirmed
+            | Event::ServiceDeleted(_)
             | Event::Sizing(_) => None,
         }
     }

@@ -112,7 +112,8 @@ impl EntryBudget {
                 if must_await_scans(change.state, origin, command.unguarded()) {
                     return Err(Refusal::Overloaded);
                 }
-                command.run(&mut change)
+                let outcome = command.run(&mut change)?;
+                Ok(change.update_service_records(command, outcome))
             }),
         };
 

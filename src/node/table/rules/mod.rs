@@ -27,5 +27,6 @@ mod quotas;
 mod release;
 mod replicas;
 mod restarts;
+mod service_records;
 mod time_limits;
 mod workers;

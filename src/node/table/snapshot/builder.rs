@@ -15,6 +15,7 @@ use crate::state::demand::Demand;
 use crate::state::fence::Fence;
 use crate::state::port_pool::Pool;
 use crate::state::recent_settings::RecentSettings;
+use crate::state::service_records::ServiceKey;
 use crate::state::worker::{Worker, new_pool};
 use crate::values::allocation::{Allocation, Lease};
 use crate::values::names::{InstanceName, LeaseId, Revision, WorkerName};
@@ -49,6 +50,7 @@ enum Key {
     Vacancy(OwnedSlot),
     RecentSettings,
     Unconfirmed,
+    Service(ServiceKey),
 }
 
 impl StateBuilder {
@@ -106,6 +108,11 @@ impl StateBuilder {
                 state.recent_settings = RecentSettings::restore(last, records)?;
             }
             Record::Unconfirmed(unconfirmed) => state.unconfirmed = unconfirmed,
+            Record::Service(record) => {
+                if !state.service_records.put(record) {
+                    return Err("the records of services exceed their limits".into());
+                }
+            }
         }
         Ok(())
     }
@@ -151,6 +158,7 @@ impl StateBuilder {
             }
             Record::RecentSettings { .. } => Key::RecentSettings,
             Record::Unconfirmed(_) => Key::Unconfirmed,
+            Record::Service(record) => Key::Service(record.key.clone()),
         };
 
         if self.last.as_ref().is_some_and(|last| key <= *last) {

@@ -21,6 +21,7 @@ use crate::state::demand::Demand;
 use crate::state::fence::Fingerprint;
 use crate::state::port_pool::{PastPortState, Pool, PoolRecord, Quarantine};
 use crate::state::recent_settings::{RecentSettings, SettingRecord};
+use crate::state::service_records::ServiceRecord;
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::{Allocation, Lease, Tombstone};
 use crate::values::clock::Clock;
@@ -67,6 +68,8 @@ pub enum Record {
         records: Vec<SettingRecord>,
     },
     Unconfirmed(Arc<Unconfirmed>),
+    /// Services are ordered by key. They also need level 13.
+    Service(Arc<ServiceRecord>),
 }
 
 /// The small fields of a [`State`].
@@ -142,6 +145,7 @@ impl State {
             vacancies: _,
             recent_settings: _,
             unconfirmed: _,
+            service_records: _,
             // This field is derived.
             indexes: _,
         } = self;
@@ -198,6 +202,7 @@ impl State {
             .chain(self.vacancies().cloned().map(Record::Vacancy))
             .chain(settings)
             .chain(unconfirmed)
+            .chain(self.service_records_from(None).cloned().map(Record::Service))
     }
 }
 

@@ -28,6 +28,7 @@ pub(crate) mod queue;
 pub(crate) mod quotas;
 pub(crate) mod recent_settings;
 pub(crate) mod servers;
+pub(crate) mod service_records;
 mod shared_ports;
 mod teams;
 mod unconfirmed;
@@ -51,6 +52,7 @@ use self::indexes::Indexes;
 use self::queue::Queue;
 use self::quotas::Quotas;
 use self::recent_settings::RecentSettings;
+use self::service_records::{ServiceRecord, ServiceRecords};
 use self::worker::Worker;
 use crate::levels::FEATURE_LEVEL;
 use crate::limits::TOMBSTONES_MAX;
@@ -106,6 +108,7 @@ pub struct State {
     pub(crate) vacancies: OrdMap<OwnedSlot, Arc<Vacancy>>,
     pub(crate) recent_settings: RecentSettings,
     pub(crate) unconfirmed: Arc<Unconfirmed>,
+    pub(crate) service_records: ServiceRecords,
     pub(crate) clock: Clock,
     pub(crate) indexes: Indexes,
 }
@@ -132,6 +135,7 @@ impl Default for State {
             vacancies: OrdMap::new(),
             recent_settings: RecentSettings::default(),
             unconfirmed: Arc::default(),
+            service_records: ServiceRecords::default(),
             clock: Clock::default(),
             indexes: Indexes::default(),
         }
@@ -161,6 +165,7 @@ impl PartialEq for State {
             vacancies,
             recent_settings,
             unconfirmed,
+            service_records,
             clock,
             indexes: _,
         } = self;
@@ -184,6 +189,7 @@ impl PartialEq for State {
             && *vacancies == other.vacancies
             && *recent_settings == other.recent_settings
             && *unconfirmed == other.unconfirmed
+            && *service_records == other.service_records
             && *clock == other.clock
     }
 }
@@ -378,6 +384,14 @@ impl State {
         use std::ops::Bound::{Included, Unbounded};
         let start = from.cloned().map_or(Unbounded, Included);
         self.indexes.reconciled.0.range((start, Unbounded)).map(|(service, _)| service)
+    }
+
+    /// The records of services in order. Starts at this name and caller, if there are any.
+    pub fn service_records_from(
+        &self,
+        from: Option<&(LabelValue, Option<Arc<str>>)>,
+    ) -> impl Iterator<Item = &Arc<ServiceRecord>> + use<'_> {
+        self.service_records.starting_at(from)
     }
 
     /// The allocations of this caller that have the label of the service, ordered by name.

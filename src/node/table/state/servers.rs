@@ -4,7 +4,7 @@
 //! A *service* is an owner together with the value of the label `app`, if there is one. Other
 //! labels do not count, so the versions of a rollout are one service.
 //!
-//! [`ReconciledServers`] has the narrower services of `Reconcile`. No rule reads it.
+//! [`ReconciledServers`] has the narrower services of `Reconcile`. No grant depends on it.
 
 use std::sync::Arc;
 

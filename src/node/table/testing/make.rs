@@ -618,7 +618,10 @@ impl Parts {
             self.tombstones.into_iter().map(|(name, tombstone)| Record::Tombstone(name, tombstone)),
         );
         let is_last = |record: &Record| {
-            matches!(record, Record::RecentSettings { .. } | Record::Unconfirmed(_))
+            matches!(
+                record,
+                Record::RecentSettings { .. } | Record::Unconfirmed(_) | Record::Service(_)
+            )
         };
         let (last, lists): (Vec<_>, Vec<_>) = self.others.into_iter().partition(is_last);
         records.extend(lists);

@@ -46,6 +46,7 @@ mod reclaim;
 mod restart_model;
 mod restore;
 mod scripts;
+mod service_records;
 mod shared_ports;
 mod snapshots;
 mod unconfirmed;
@@ -251,6 +252,7 @@ fn answer(outcome: &Result<Outcome, Refusal>) -> String {
         Ok(Outcome::LeaseEnded(lease)) => format!("ended {}", lease.is_some()),
         Ok(Outcome::Released(a)) => format!("released {}", a.is_some()),
         Ok(Outcome::VacancyEnded) => "vacancy ended".into(),
+        Ok(Outcome::ServiceDeleted) => "service deleted".into(),
         Ok(Outcome::Swapped(a)) => format!("swapped {}", describe_allocation(a)),
         Ok(Outcome::Reclaimed { allocation, .. }) => format!("reclaimed {}", allocation.name()),
         Ok(Outcome::CheckpointLogged) => "noted".into(),

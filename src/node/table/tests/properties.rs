@@ -736,6 +736,7 @@ fn is_in_table(
             | Outcome::LeaseEnded(None)
             | Outcome::CheckpointLogged
             | Outcome::CredentialsConfirmed
+            | Outcome::ServiceDeleted
             | Outcome::Waiting(_)
             | Outcome::Cancelled
             | Outcome::VacancyEnded

@@ -10,6 +10,7 @@ mod named_machine;
 pub mod quota;
 pub mod recover;
 pub mod serve;
+mod service_wait;
 pub mod services;
 pub mod snapshot;
 pub mod status;

@@ -8,9 +8,9 @@ use portwarden_identity::USERS;
 use portwarden_proto::v1;
 use portwarden_proto::v1::service::State;
 use portwarden_table::LabelValue;
-use tokio::time::{Instant, sleep};
 
-use crate::error::{exit_with, not_found, timed_out, usage};
+use super::service_wait::WaitFlags;
+use crate::error::{exit_with, not_found};
 use crate::globals::Globals;
 use crate::layout::Kind::{Elastic, Fixed, Name, Remark, Wide};
 use crate::layout::Table;
@@ -34,14 +34,21 @@ pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
 A service is the set of servers that a scheduler requests with Reconcile. This
 command only reads, and does not count as a call. The states are:
-  complete     it has exactly the wanted servers
+  complete     it has exactly the wanted servers, and all are proven
   progressing  it changes as planned, and stays within its budget
   degraded     it has too few ready servers
-  stuck        it has its count, but its rollout or drain does not advance
-  abandoned    it has servers, and has had no call for 5 minutes
+  stuck        it has its count, but does not get closer to being complete
+  abandoned    it was not deleted, and has had no call for 5 minutes
   unknown      it has had no call since the last election
 
---wait has no time limit without --timeout. At the timeout, the exit code is 6.")]
+A server is proven once it has passed its checks for the service's min_ready.
+RESTARTS counts the servers that have run and failed.
+
+--wait needs one more call of the scheduler, so it also waits for a new count or
+claim. If the scheduler gets such a change later, add --count, or --old-claim
+with the hash that this command showed before the change. The exit code is 1
+once the deployment is stuck, for example because a second start has failed. It
+is 6 at the --timeout, without which there is no time limit.")]
 pub struct Args {
     /// Show this service, with its servers and its obstacles
     #[arg(value_parser = parse::name::<LabelValue>)]
@@ -52,10 +59,8 @@ pub struct Args {
     /// Exit with code 1 if a service is degraded or abandoned
     #[arg(long)]
     check: bool,
-    /// Wait until the service is complete with this version
-    #[arg(long, value_name = "VERSION", requires = "name", conflicts_with = "check")]
-    #[arg(value_parser = parse::name::<LabelValue>)]
-    wait: Option<String>,
+    #[command(flatten)]
+    wait: WaitFlags,
 }
 
 impl Args {
@@ -71,10 +76,10 @@ impl Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let (client, format) = (globals.client()?, globals.output);
-    let services = match (&args.name, &args.wait) {
-        (Some(name), Some(version)) => {
-            let deadline = globals.timeout.map(|timeout| Instant::now() + timeout);
-            vec![wait_until_complete(&client, &args, (name, version), deadline).await?]
+    let services = match &args.name {
+        Some(name) if args.wait.version.is_some() => {
+            let list = async |timeout| args.list(&client.with_timeout(timeout)).await;
+            vec![args.wait.wait(name, globals.timeout, list).await?]
         }
         _ => args.list(&client).await?,
     };
@@ -97,61 +102,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let fails =
         |service: &v1::Service| matches!(service.state(), State::Degraded | State::Abandoned);
     exit_with((args.check && services.iter().any(fails)).into())
-}
-
-/// Prints the progress on stderr whenever it changes.
-async fn wait_until_complete(
-    client: &Client,
-    args: &Args,
-    (name, version): (&str, &str),
-    deadline: Option<Instant>,
-) -> anyhow::Result<v1::Service> {
-    let mut printed = String::new();
-    loop {
-        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        let timeout = left.unwrap_or(POLL_TIMEOUT).clamp(POLL_INTERVAL, POLL_TIMEOUT);
-        let progress = match args.list(&client.with_timeout(timeout)).await {
-            Ok(services) => match only_called(services)? {
-                Some(found) if found.state() == State::Complete && found.version == version => {
-                    return Ok(found);
-                }
-                Some(found) if found.count.is_some() && found.version != version => {
-                    format!("{}; its scheduler does not ask for {version}", headline(&found))
-                }
-                Some(found) => headline(&found),
-                None => format!("there is no service {name} yet"),
-            },
-            Err(error @ ClientError::Unavailable { .. }) if !error.is_unimplemented() => {
-                error.to_string()
-            }
-            Err(error) => return Err(error.into()),
-        };
-
-        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-            let what = format!("version {version} of {name} is not complete");
-            return Err(timed_out(format!("timed out: {what}: {progress}")));
-        }
-        if progress != printed {
-            output::note(&progress);
-            printed = progress;
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Chooses among the services of one name. That of a former access token may still have servers.
-fn only_called(mut services: Vec<v1::Service>) -> anyhow::Result<Option<v1::Service>> {
-    services.sort_by_key(is_called);
-    let called = services.iter().filter(|service| is_called(service)).collect_vec();
-    if let [first, _, ..] = called[..] {
-        let (name, callers) = (&first.name, called.iter().map(|found| &found.caller).join(", "));
-        return Err(usage(format!("{callers} each have a service {name}; choose with --owner")));
-    }
-    Ok(services.pop())
-}
-
-fn is_called(service: &v1::Service) -> bool {
-    !matches!(service.state(), State::Abandoned | State::Unknown)
 }
 
 /// Describes a service in one sentence, such as `llm of ci is degraded, 0 of 1 ready: …`.
@@ -185,6 +135,21 @@ fn last_call(service: &v1::Service) -> String {
     if service.count.is_some() { age } else { format!(">{age}") }
 }
 
+/// For example `3 (exit 137)`.
+fn restarts(service: &v1::Service) -> String {
+    match service.last_failure.as_ref().and_then(|last| last.exit_code) {
+        Some(code) => format!("{} (exit {code})", service.restarts),
+        None => service.restarts.to_string(),
+    }
+}
+
+fn last_failure(service: &v1::Service) -> String {
+    let Some(v1::FailedServer { name, worker, at_ms, .. }) = &service.last_failure else {
+        return String::new();
+    };
+    format!("{name} on {worker}, at {}", output::timestamp(*at_ms))
+}
+
 fn table(services: &[v1::Service]) -> Table<'_, v1::Service> {
     Table::of(services)
         .column(Name, "NAME", |s| &s.name)
@@ -193,6 +158,7 @@ fn table(services: &[v1::Service]) -> Table<'_, v1::Service> {
         .column(Fixed, "UP-TO-DATE", |s| known(s.up_to_date))
         .column(Elastic, "VERSION", |s| &s.version)
         .column(Fixed, "WORKERS", |s| s.workers)
+        .column(Fixed, "RESTARTS", restarts)
         .column(Fixed, "LAST CALL", last_call)
         .column(Fixed, "STATE", state)
         .column(Wide, "CALLER", |s| &s.caller)
@@ -207,8 +173,12 @@ fn describe(service: &v1::Service, format: Format) -> String {
         .column(Fixed, "state", state)
         .column(Fixed, "ready", |s| format!("{} of {}", s.ready, known(s.count)))
         .column(Fixed, "up to date", |s| known(s.up_to_date))
+        .column(Fixed, "proven", |s| known(s.proven))
         .column(Fixed, "version", |s| &s.version)
+        .column(Fixed, "claim hash", |s| &s.claim_hash)
         .column(Fixed, "workers", |s| s.workers)
+        .column(Fixed, "restarts", restarts)
+        .column(Fixed, "last failure", last_failure)
         .column(Fixed, "last call", |s| format!("{} ago", last_call(s)));
     let mut text = facts.describe(format);
 
@@ -249,11 +219,18 @@ json_objects! {
         owner: non_empty(owner(s)),
         caller: non_empty(&s.caller),
         state: s.state().as_str_name(),
-        count, ready, up_to_date,
+        stuck, count, ready, up_to_date, proven,
         version: non_empty(&s.version),
-        workers, last_call_ms, server_prefix, summary,
+        claim_hash: non_empty(&s.claim_hash),
+        workers, restarts,
+        last_failure: s.last_failure.as_ref().map(FailedServer),
+        last_call_ms, id, server_prefix, summary,
         obstacles: s.obstacles.iter().map(Obstacle).collect_vec(),
         servers: s.servers.iter().map(output::Allocation).collect_vec(),
+    }
+
+    FailedServer(f: v1::FailedServer) {
+        name, worker, at_ms, exit_code,
     }
 
     Obstacle(o: v1::Obstacle) {

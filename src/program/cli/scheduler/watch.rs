@@ -29,8 +29,8 @@ Types: allocated, confirmed, swapped, attached, taken_over, seen_open, loopback,
 stopping, overdue, updated, lingering, released, reclaimed, queued,
 queue_changed, dequeued, cancelled, quota, worker, worker_removed,
 lease_granted, lease_ended, feature_level, sizing, certificates_recorded,
-certificates_revoked, token_created, token_revoked and
-credentials_confirmed.
+certificates_revoked, token_created, token_revoked, credentials_confirmed and
+service_deleted.
 
 With a filter, only changes of allocations are printed.
 --worker also prints the changes of that worker.

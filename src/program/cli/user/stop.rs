@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use itertools::Itertools as _;
+use itertools::{Either, Itertools as _};
 use portwarden_client::Client;
 use portwarden_jobs::{JobError, StopReport, Submission, Submitter, Targets};
 use portwarden_user::Connection;
@@ -14,6 +14,7 @@ use tonic::Code;
 use crate::error::timed_out;
 use crate::globals::Globals;
 use crate::output::Format;
+use crate::places::Ended;
 use crate::targets::{TargetFlags, unless_ended};
 use crate::{account, output, parse, places};
 
@@ -40,6 +41,9 @@ them and asks first; scripts must pass --yes.
 A slot keeps its GPUs for half a minute, so that its server can restart. It does
 not with --for-good, or if you stop the server of another owner. To end a place
 that is already kept, name the slot or its last server.
+
+--for-good also deletes a service with its last server. For a service without
+servers, pass the id that `portwarden services` names.
 
 The command changes no job of another cluster. But if the cluster of a job that
 you name is gone, it gives the job up, and ends its program on this machine. The
@@ -69,7 +73,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let submitter = account::submitter(account::user(&globals, &client).await?);
     let connect = |stored: &Connection| globals.client_of(stored).ok();
 
-    let (targets, ended_places) = match &args.targets.names[..] {
+    let (targets, ended) = match &args.targets.names[..] {
         [] => (
             args.targets.find(&client, &submitter, "Stop them?", globals.output).await?,
             Vec::new(),
@@ -78,7 +82,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     };
     let report =
         targets.stop(&client, &args.reason, args.for_good, args.wait, output::note).await?;
-    print(globals.output, report, &ended_places)
+    print(globals.output, report, &ended)
 }
 
 /// Finds the targets with these names. A name that stands for none may be that of a kept place. No
@@ -89,7 +93,7 @@ async fn find_named(
     names: &[String],
     for_good: bool,
     connect: impl Fn(&Connection) -> Option<Client>,
-) -> anyhow::Result<(Targets, Vec<String>)> {
+) -> anyhow::Result<(Targets, Vec<Ended>)> {
     let absence = match Targets::named_to_stop(client, submitter, names, &connect).await {
         Err(error) if is_absence(&error) => error,
         found => return Ok((unless_ended(found?)?, Vec::new())),
@@ -107,7 +111,7 @@ async fn find_named(
     }
 
     let targets = Targets::named_to_stop(client, submitter, &others, &connect).await;
-    let note_ends = |_: &JobError| output::note(&places::describe_end(&ended.join(", ")));
+    let note_ends = |_: &JobError| output::note(&ended.iter().map(Ended::describe).join("\n"));
     Ok((targets.inspect_err(note_ends)?, ended))
 }
 
@@ -120,7 +124,7 @@ fn is_absence(error: &JobError) -> bool {
 }
 
 /// Prints the names, grouped by their result. It is an error if some jobs may run or start.
-fn print(format: Format, report: StopReport, ended_places: &[String]) -> anyhow::Result<()> {
+fn print(format: Format, report: StopReport, ended: &[Ended]) -> anyhow::Result<()> {
     let StopReport { stopped, stopping, overdue, unreached, unrecorded, submitted } = report;
     let may_return = unrecorded.first().map(|(_, error)| {
         let names = unrecorded.iter().map(|(name, _)| name.clone()).collect_vec();
@@ -135,12 +139,19 @@ fn print(format: Format, report: StopReport, ended_places: &[String]) -> anyhow:
         return Err(timed_out(format!("still waiting for {waits}")));
     }
 
-    let json = json!({ "stopped": stopped, "stopping": stopping, "ended_places": ended_places });
+    let (places, services): (Vec<_>, Vec<_>) = ended.iter().partition_map(|ended| match ended {
+        Ended::Place(name) => Either::Left(name),
+        Ended::Service(id) => Either::Right(id),
+    });
+    let json = json!({
+        "stopped": stopped, "stopping": stopping, "ended_places": places,
+        "deleted_services": services,
+    });
     output::print(format, &json, || {
         let stopped = summarize(&stopped, &submitted).map(|name| format!("stopped {name}"));
         let stopping = summarize(&stopping, &submitted).map(|name| format!("asked {name} to stop"));
         let given_up = summarize(&unreached, &submitted).map(|name| format!("gave up {name}"));
-        let ended = ended_places.iter().map(|name| places::describe_end(name));
+        let ended = ended.iter().map(Ended::describe);
         let lines = stopped.chain(stopping).chain(given_up).chain(ended).join("\n");
         if lines.is_empty() { "no allocation is selected".into() } else { lines }
     })?;

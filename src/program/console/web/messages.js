@@ -161,7 +161,7 @@ export function toRequest(json) {
 /** @param {wire.Service} json */
 export function toService(json) {
   return {
-    ...withNumbers(json, "ready", "workers", "lastCallMs"),
+    ...withNumbers(json, "ready", "workers", "lastCallMs", "restarts"),
     owner: json.owner ?? "",
     obstacles: json.obstacles ?? [],
     servers: (json.servers ?? []).map((held) => ({

@@ -181,6 +181,7 @@ impl Sweeps {
             let revision = sample.revision;
             let gpus = sample.gpus.clone();
             let observed_for = samples.evidence.observed_for;
+            let listening = sample.in_use.iter().filter(|(_, used)| used.listening);
             samples.measurement = Some(Arc::new(Measurement {
                 received: now,
                 revision,
@@ -189,6 +190,7 @@ impl Sweeps {
                 orphan_pids: orphaned(context)
                     .map(|(held, pid)| (held.name().to_string(), pid))
                     .collect(),
+                listening: listening.map(|(port, _)| *port).collect(),
                 observed_for,
             }));
         }

@@ -5,7 +5,7 @@
 //! clients show the same ones. They are for display only. [`super::idle`] has the rules for idle
 //! GPUs for which requests wait.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use super::evidence::{GpuUse, excess_memory};
 /// load most models.
 pub(super) const IDLE_MARK_DELAY: Duration = Duration::from_secs(30 * 60);
 
-/// The GPUs of the last sample that counted.
+/// The parts of the last sample that counted which are shown to clients.
 pub(super) struct Measurement {
     pub received: Instant,
     /// The revision of the sample.
@@ -30,6 +30,8 @@ pub(super) struct Measurement {
     pub gpus: BTreeMap<u32, GpuUse>,
     pub memory: Vec<v1::MemoryInUse>,
     pub orphan_pids: BTreeMap<String, u32>,
+    /// The managed ports on which a socket listens.
+    pub listening: BTreeSet<u16>,
     /// For how long this leader had received samples of this agent process without a gap.
     pub observed_for: Duration,
 }
@@ -37,6 +39,15 @@ pub(super) struct Measurement {
 pub(super) type Measurements = BTreeMap<WorkerName, Arc<Measurement>>;
 
 impl Measurement {
+    /// The ports of an allocation on which no socket listens. Empty if the sample is older than the
+    /// grant.
+    pub fn closed_ports_of(&self, held: &Allocation) -> Vec<u16> {
+        if held.grant.token.0 > self.revision.0 {
+            return Vec::new();
+        }
+        held.ports.iter().map(|port| port.number).filter(|n| !self.listening.contains(n)).collect()
+    }
+
     /// For how long all GPUs of an allocation were observed to be idle. `None` if one is busy, or
     /// its usage is unknown.
     pub fn idle_for(&self, held: &Allocation) -> Option<Duration> {

@@ -44,6 +44,8 @@ export function servicesPage() {
 const part = (number, wanted) => `${number ?? "?"} of ${wanted ?? "?"}`;
 /** @param {Service} service */
 const lastCall = ({ count, lastCallMs }) => `${count === undefined ? "over " : ""}${duration(lastCallMs)} ago`;
+/** @param {Service} service */
+const lastExit = ({ lastFailure }) => (lastFailure?.exitCode === undefined ? "" : `exit ${lastFailure.exitCode}`);
 
 /** @param {Service[]} all */
 export function servicesTable(all) {
@@ -56,6 +58,7 @@ export function servicesTable(all) {
       h("span.quota", part(upToDate, count), count ? meter(upToDate ?? 0, count) : undefined),
     Version: ({ version = "–" }) => version,
     Workers: ({ workers }) => String(workers),
+    Restarts: (service) => [String(service.restarts), h("small", ` ${lastExit(service)}`)],
     "Last call": lastCall,
     Progress: ({ summary = "–" }) => sentence(summary),
   });
@@ -68,7 +71,7 @@ export function servicesTable(all) {
 export function servicePage({ name = "", prefix }) {
   const answer = services(name);
   const service = answer.value?.find((found) => found.name === name && (!prefix || found.serverPrefix === prefix));
-  const none = empty("There is no such service", "It has no servers, and no scheduler asks for any.");
+  const none = empty("There is no such service", "It was deleted, or no scheduler has asked for it.");
   return [
     heading(name || "Service", service && [badge(service.state), service.caller && ownerLabel(service.caller)]),
     loaded(answer, () => (service ? details(service) : none)),
@@ -77,13 +80,15 @@ export function servicePage({ name = "", prefix }) {
 
 /** @param {Service} service */
 function details(service) {
-  const { ready, upToDate, version, workers, obstacles, summary, servers } = service;
+  const { ready, upToDate, version, workers, obstacles, summary, servers, restarts, lastFailure } = service;
+  const failure = lastFailure && `last on ${lastFailure.worker}, ${age(Number(lastFailure.atMs))} ago`;
   const causes = obstacles.length > 0 ? obstacles.map(obstacle) : summary && h("li", sentence(summary));
   return [
     h(
       "div.tiles",
       tile("Ready", part(ready, service.count), `on ${count(workers, "worker")}`),
       tile("Up to date", part(upToDate, service.count), version && `version ${version}`),
+      tile("Restarts", String(restarts), [failure, lastExit(service)].filter(Boolean).join(", ")),
       tile("Last call", lastCall(service), "of its scheduler"),
     ),
     causes && section("Obstacles", h("ul.problems", causes)),
