@@ -24,3 +24,6 @@ pub const GUARDS_LEVEL: u32 = 13;
 /// stop for it, a new gang may use its own vacancies, a replacement exceeds a quota only for a
 /// limited time, and preemptions spread servers.
 pub const ROLLOUTS_LEVEL: u32 = 13;
+
+/// The level from which the table has a record of each service of `Reconcile`.
+pub const SERVICE_RECORDS_LEVEL: u32 = 13;

@@ -29,5 +29,6 @@ mod quotas;
 mod release;
 mod replicas;
 mod restarts;
+mod service_records;
 mod time_limits;
 mod workers;
