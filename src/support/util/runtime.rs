@@ -24,6 +24,7 @@ pub fn build() -> std::io::Result<Runtime> {
 
 /// Runs a future on this thread, and the tasks of the runtime on others. So the future can block
 /// without delaying them, whichever scheduler the runtime has.
+#[expect(clippy::disallowed_methods, reason = "the simulation has a runtime of its own")]
 pub fn block_on<F: Future>(runtime: &Runtime, future: F) -> F::Output {
     if runtime.handle().runtime_flavor() != RuntimeFlavor::CurrentThread {
         return runtime.block_on(future);
