@@ -49,12 +49,14 @@ pub fn emit_with(write: impl FnOnce(&mut LongOutput) -> io::Result<()>) -> anyho
     is_open(write(&mut out).and_then(|()| out.flush())).map(drop)
 }
 
+/// Buffered stdout, which escapes control characters.
 pub type LongOutput = BufWriter<Escaping<io::StdoutLock<'static>>>;
 
 fn write_to(mut out: impl Write, text: &str) -> anyhow::Result<bool> {
     is_open(out.write_all(text.as_bytes()).and_then(|()| out.flush()))
 }
 
+/// Returns false if the write has failed because the reader has closed the pipe.
 fn is_open(written: io::Result<()>) -> anyhow::Result<bool> {
     match written {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),

@@ -5,8 +5,7 @@ use std::thread;
 use tokio::runtime::{Builder, Runtime, RuntimeFlavor};
 use tokio::sync::oneshot;
 
-/// Builds the tokio runtime, with one thread for tasks less than there are cores. Run it with
-/// [`block_on`].
+/// Builds the tokio runtime, whose tasks use all cores but one. Run it with [`block_on`].
 ///
 /// Every response waits for the thread that writes the Raft log. The spare core serves that thread,
 /// and the kernel's network stack. On two cores, a second thread would also need more system calls
