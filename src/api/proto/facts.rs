@@ -3,6 +3,7 @@
 //! Nodes call these functions for each response, and clients only read the result. The table
 //! computes the other facts, `state` and `fills_slot`.
 
+use crate::rank::MASTER_PORT;
 use crate::v1::allocation::{Discovery, State};
 use crate::v1::watch_event::Kind;
 use crate::v1::{Allocation, Phase, WatchEvent};
@@ -17,8 +18,8 @@ impl Allocation {
 
     /// Computes `discovery` from the other fields. Decision 46 has the reasons.
     pub fn derive_discovery(&self) -> Discovery {
-        let has_port = self.ports.iter().any(|port| !self.loopback_ports.contains(&port.number));
-        if !self.was_ready() || self.stop.is_some() || self.is_private() || !has_port {
+        if !self.was_ready() || self.stop.is_some() || self.is_private() || !self.has_client_port()
+        {
             return Discovery::Hidden;
         }
 
@@ -28,6 +29,16 @@ impl Allocation {
             Discovery::Fallback
         } else {
             Discovery::Listed
+        }
+    }
+
+    /// Whether clients can reach a port that is meant for them. Only the other ranks of a server
+    /// connect to its port `master`, and to the ports of a further rank.
+    fn has_client_port(&self) -> bool {
+        let mut ports = self.ports.iter().filter(|p| !self.loopback_ports.contains(&p.number));
+        match &self.rank {
+            None => ports.next().is_some(),
+            Some(rank) => rank.number == 0 && ports.any(|port| port.name != MASTER_PORT),
         }
     }
 

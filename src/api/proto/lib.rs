@@ -17,6 +17,7 @@ mod member;
 pub mod methods;
 mod problem;
 mod queue;
+mod rank;
 mod service;
 mod stop;
 mod words;
@@ -27,6 +28,7 @@ pub use self::bytes_codec::BytesCodec;
 pub use self::discovery::{PRIVATE_LABEL, discover};
 pub use self::holder::{RANK_INFIX, RANK_LABEL};
 pub use self::member::{MemberRole, MemberState};
+pub use self::rank::MASTER_PORT;
 pub use self::words::{PLAIN_WORD, is_plain_word};
 
 pub mod v1 {

@@ -373,6 +373,9 @@ pub(super) fn claim_of(held: &v1::Allocation) -> v1::Claim {
         known_revision: 0,
         // The health check sets its own mark again. It would not remove the mark of this field.
         ready: None,
+        // Only `Reconcile` accepts these. The labels show that the allocation is a rank.
+        nodes: 0,
+        prefer: Vec::new(),
     }
 }
 

@@ -133,7 +133,8 @@ async fn hand_over(a: &mut Actor, worker: &str, boot_id: String, pid_namespace: 
             has_container: false,
         });
         let (name, token) = (held.name.clone(), held.token);
-        let collect = Request::Collect(v1::CollectRequest { name, token, lease, runner });
+        let request = v1::CollectRequest { name, token, lease, runner, ..Default::default() };
+        let collect = Request::Collect(request);
         a.sometimes_cancel(collect.clone()).await;
         a.call(collect).await;
     }

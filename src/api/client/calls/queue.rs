@@ -64,7 +64,8 @@ impl Client {
         runner: v1::Runner,
     ) -> Result<v1::Allocation> {
         let name = held.name.clone();
-        let request = v1::CollectRequest { name, token: held.token, lease, runner: Some(runner) };
+        let (token, runner) = (held.token, Some(runner));
+        let request = v1::CollectRequest { name, token, lease, runner, ..Default::default() };
         Ok(self.call(methods::COLLECT, request).await?.allocation.unwrap_or_default())
     }
 

@@ -701,6 +701,7 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         state: Some(state(held.status()).into()),
         fills_slot: Some(held.fills_slot()),
         discovery: None,
+        rank: None,
     };
     shown.set_discovery(shown.derive_discovery());
     shown

@@ -205,6 +205,8 @@ impl Found<'_> {
             stuck: overview.is_stuck,
             restarts: self.restarts(),
             last_failure: self.last_failure().map(failed_server),
+            nodes: None,
+            active_ranks: 0,
         }
     }
 

@@ -527,6 +527,8 @@ fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
         slot: String::new(),
         exclude: Vec::new(),
         known_revision: 0,
+        nodes: 0,
+        prefer: Vec::new(),
         program: String::new(),
         holder: None,
         adopt: None,

@@ -57,7 +57,8 @@ impl Service {
             let process = Some(v1::Process { pid: 4242, start_ticks: token });
             let boot_id = "sample".into();
             let runner = v1::Runner { process, boot_id, pid_namespace: 1, has_container: false };
-            let request = v1::CollectRequest { name, token, lease, runner: Some(runner) };
+            let runner = Some(runner);
+            let request = v1::CollectRequest { name, token, lease, runner, ..Default::default() };
             cluster.call_as(USER, methods::COLLECT, request).await?;
         }
         for server in response.servers.into_iter().filter(|server| !server.uncollected) {
