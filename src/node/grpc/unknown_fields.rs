@@ -15,7 +15,9 @@ use prost::encoding::{DecodeContext, decode_key, decode_varint, skip_field};
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 use tonic::Status;
 
-const STRICT_MESSAGES: [&str; 2] = ["portwarden.v1.AllocateRequest", "portwarden.v1.Claim"];
+/// A node of 0.10.0 checks only the claim of a `ReconcileRequest`.
+const STRICT_MESSAGES: [&str; 3] =
+    ["portwarden.v1.AllocateRequest", "portwarden.v1.Claim", "portwarden.v1.ReconcileRequest"];
 
 /// The schemas of the requests that can contain a strict message, by the path of their method.
 static SCHEMAS: LazyLock<BTreeMap<String, Schema>> = LazyLock::new(|| {

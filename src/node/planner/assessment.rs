@@ -23,7 +23,8 @@ use portwarden_planted::{self as planted, Bug};
 use portwarden_table::{AllocationStatus, WorkerName};
 
 use crate::memory::Memory;
-use crate::servers::{Roster, Server};
+use crate::roster::Roster;
+use crate::server::Server;
 use crate::service::{Budget, Service, Template, has_same_version};
 
 /// A server that counts towards the size of the service. The crate's documentation has the terms.
@@ -121,6 +122,7 @@ impl Member {
         self.must_go && self.server.may_finish_start()
     }
 
+    /// The worker of rank 0.
     fn worker(&self) -> &WorkerName {
         &self.server.held.worker
     }
@@ -139,8 +141,10 @@ pub(crate) struct Assessment {
     shutting_down: usize,
     /// The workers with a proven server of the caller's version.
     pub proven_on: BTreeSet<WorkerName>,
-    /// The workers of the servers that are changing or shutting down.
-    changing_on: BTreeSet<WorkerName>,
+    /// A server is changing or shutting down.
+    has_change: bool,
+    /// Such a server has no rank on `broken_worker`.
+    has_change_elsewhere: bool,
     /// A server is shutting down on a draining worker.
     is_leaving_drain: bool,
     /// A server on another worker is new, and not crash-looping. Unlike a change, this ends even if
@@ -158,20 +162,23 @@ impl Assessment {
         let mut members = read_members(roster, service, memory);
         let proven = members.iter().filter(|member| member.is_proven);
         let proven = proven.filter(|member| service.has_version(&member.server.held.claim));
-        let proven_on: BTreeSet<_> = proven.map(|member| member.worker().clone()).collect();
+        let proven_on: BTreeSet<_> = proven.flat_map(|member| member.server.workers()).cloned().collect();
 
         for Member { server, is_crash_looping, .. } in &mut members {
             *is_crash_looping = server.status == AllocationStatus::Starting
-                && memory
-                    .recent_failures(&server.held.claim)
-                    .is_crash_looping(&server.held, &proven_on);
+                && server.ranks.iter().any(|held| {
+                    memory.recent_failures(&held.claim).is_crash_looping(held, &proven_on)
+                });
         }
         sort_by_usefulness(&mut members);
 
         let leaving =
             roster.servers.iter().filter(|server| server.is_shutting_down()).collect_vec();
         let changing = members.iter().filter(|member| member.is_changing).map(|m| &m.server);
+        let changing = changing.chain(leaving.iter().copied()).collect_vec();
         let failures = service.template.as_ref().map(|own| memory.recent_failures(&own.claim));
+        let broken_worker = failures.and_then(|failures| failures.only_worker());
+        let is_on_broken = |server: &&Server| broken_worker.is_some_and(|on| server.is_on(on));
         let has_failed = |own: &Template| memory.failed_starts.has_version_of(&own.claim);
         let has_only_failed =
             proven_on.is_empty() && service.template.as_ref().is_some_and(has_failed);
@@ -187,8 +194,9 @@ impl Assessment {
             successors: roster.successors.len(),
             shutting_down: leaving.len(),
             proven_on,
-            changing_on: changing.chain(leaving).map(|server| server.held.worker.clone()).collect(),
-            broken_worker: failures.and_then(|failures| failures.only_worker()).cloned(),
+            has_change: !changing.is_empty(),
+            has_change_elsewhere: !changing.iter().all(is_on_broken),
+            broken_worker: broken_worker.cloned(),
             members,
         }
     }
@@ -270,7 +278,7 @@ impl Assessment {
             AllocationStatus::Unhealthy => others_suffice || self.is_due(member),
             // The server may still work.
             AllocationStatus::Unknown => {
-                others_suffice || self.is_due(member) && self.changing_on.is_empty()
+                others_suffice || self.is_due(member) && !self.has_change
             }
             // A member never has the last three.
             AllocationStatus::Active
@@ -286,6 +294,11 @@ impl Assessment {
     /// The old servers, in the order in which they should stop.
     pub fn old_servers(&self) -> impl Iterator<Item = &Server> {
         self.members.iter().filter(|member| member.is_old()).map(|member| &member.server)
+    }
+
+    /// The servers that are old or failing, or must go for another reason.
+    pub fn servers_to_replace(&self) -> impl Iterator<Item = &Server> {
+        self.members.iter().filter(|member| member.needs_replacement()).map(|member| &member.server)
     }
 
     /// The outdated servers that still start.
@@ -360,11 +373,11 @@ impl Assessment {
         }
 
         let has_good_server = || self.members.iter().any(|other| other.is_proven && !other.must_go);
-        let broken_worker = self.broken_worker.as_ref().filter(|worker| *worker != member.worker());
+        let is_on_broken = self.broken_worker.as_ref().is_some_and(|on| member.server.is_on(on));
         let has_turn = if member.server.is_on_draining_worker() {
             !self.is_leaving_drain && !self.has_new_server
         } else {
-            self.changing_on.iter().all(|worker| Some(worker) == broken_worker)
+            !self.has_change || !self.has_change_elsewhere && !is_on_broken
         };
         has_turn || !self.may_be_overloaded() || member.must_go && has_good_server()
     }

@@ -8,6 +8,7 @@ use portwarden_table::{
     State, StopKind, Succession, Token, limits,
 };
 
+use crate::server::Server;
 use crate::service::Call;
 
 /// The commands of one call. The stops must be applied before the claims.
@@ -19,6 +20,7 @@ pub struct Steps {
 
 #[derive(Debug, Clone)]
 struct NewClaim {
+    /// The claim of rank 0.
     claim: Arc<Claim>,
     priority: i32,
     may_wait: bool,
@@ -78,7 +80,7 @@ impl NewClaim {
 
         let (priority, extensions) = (self.priority, self.kind.into());
         Command::Allocate {
-            claims: [self.claim.clone()].into(),
+            claims: self.claim.with_further_ranks(),
             confirm_within: Millis(limits::SPAN_MAX_MS),
             known: self.known,
             options: RequestOptions { priority, wait, extensions, ..Default::default() },
@@ -205,13 +207,16 @@ impl Draft {
         Ok(())
     }
 
-    /// Returns the table after the `run` of this server has released it.
-    pub fn after_exit(&self, held: &Allocation) -> Result<State, Refusal> {
+    /// Returns the table after the `run` of each rank has released it. A rank on a dead machine
+    /// stays.
+    pub fn after_exit(&self, server: &Server) -> Result<State, Refusal> {
         let mut later = self.clone();
-        let instance = InstanceReport::Ended { exit_code: None };
-        let facts =
-            ReleaseFacts { instance, ports_closed: true, ..ReleaseFacts::by_holder(held.token) };
-        later.apply(&Command::Release { name: held.name().clone(), facts })?;
+        for held in server.ranks.iter().filter(|held| !held.is_out_of_contact()) {
+            let instance = InstanceReport::Ended { exit_code: None };
+            let facts =
+                ReleaseFacts { instance, ports_closed: true, ..ReleaseFacts::by_holder(held.token) };
+            later.apply(&Command::Release { name: held.name().clone(), facts })?;
+        }
         Ok(later.state)
     }
 

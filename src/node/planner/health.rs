@@ -28,7 +28,8 @@ use crate::calls::CALL_INTERVAL_MAX;
 use crate::memory::Memory;
 use crate::obstacle::{Obstacle, ObstacleKind};
 use crate::report::Report;
-use crate::servers::{Roster, Server, server};
+use crate::roster::Roster;
+use crate::server::{Server, servers_of};
 use crate::service::{Call, Service, Version};
 use crate::transition::Transition;
 
@@ -50,6 +51,8 @@ pub enum Health {
 #[derive(Debug, Clone)]
 pub struct Summary {
     pub count: usize,
+    /// The number of ranks of each wanted server.
+    pub nodes: u32,
     pub proven: usize,
     obstacles: Vec<Obstacle>,
     /// The revision for which the call has planned.
@@ -102,6 +105,7 @@ impl Summary {
 
         Summary {
             count: if is_deleted { 0 } else { report.count },
+            nodes: service.template.as_ref().map_or(1, |own| own.nodes),
             proven: report.proven,
             obstacles: obstacles.map(|found| with_models(found, service)).collect(),
             read_at,
@@ -179,6 +183,8 @@ pub struct Overview {
     pub up_to_date: Option<usize>,
     /// The number of workers with a server that was not asked to stop.
     pub workers: usize,
+    /// The number of active ranks. `None` if no server has several ranks, or should have them.
+    pub active_ranks: Option<usize>,
 }
 
 impl Overview {
@@ -191,9 +197,9 @@ impl Overview {
         summary: Option<&Summary>,
         silence: Duration,
     ) -> Option<Overview> {
-        let servers = servers.iter().map(|held| server(state, held)).collect_vec();
+        let servers = servers_of(state, servers);
         let staying = servers.iter().filter(|server| is_staying(server));
-        let workers = staying.map(|server| &server.held.worker).sorted().dedup().count();
+        let workers = staying.flat_map(Server::workers).sorted().dedup().count();
         let is_called = silence < ABANDON_TIMEOUT;
         let is_wanted = is_called && summary.is_some_and(|summary| summary.count > 0);
         if workers == 0 && !has_record && !is_wanted {
@@ -213,7 +219,13 @@ impl Overview {
             Some(summary) => judge(summary, &servers, ready, silence),
         };
         let is_stuck = is_called && summary.is_some_and(|summary| summary.is_stuck(silence));
-        Some(Overview { health, is_stuck, ready, up_to_date, workers })
+
+        let with_ranks = servers.iter().filter(|server| server.nodes() > 1).collect_vec();
+        let has_ranks = !with_ranks.is_empty() || summary.is_some_and(|last| last.nodes > 1);
+        let ranks = with_ranks.iter().flat_map(|server| &server.ranks);
+        let active = ranks.filter(|held| held.status() == AllocationStatus::Active);
+        let active_ranks = has_ranks.then(|| active.count());
+        Some(Overview { health, is_stuck, ready, up_to_date, workers, active_ranks })
     }
 }
 

@@ -23,6 +23,9 @@
 //! Each server runs in a numbered *slot*. Its *place* is its worker with its GPUs. After a stop,
 //! the table keeps that place for the slot for 30 s, unless the stop is *for good*.
 //!
+//! A server can have several *ranks*, each on another worker. The table grants and stops them
+//! together, and `server.rs` sums them up in one status, so the rules count only servers.
+//!
 //! | a server is | if |
 //! |---|---|
 //! | *proven* | it has been active, and has passed all its checks, for the last `min_ready` |
@@ -30,6 +33,8 @@
 //! | *outdated* | no replica has sent its version in the last 20 s |
 //! | *old* | it is active, but outdated or on a draining worker |
 //! | *failing* | it is unhealthy, or has lost its `run` |
+//! | *dead* | the program of a rank has ended, or a rank is unreachable and rank 0 does not work |
+//! | *stranded* | its rank 0 is unreachable, and another rank still runs |
 //! | *crash-looping* | it starts in a place where several starts of its version have just failed |
 //!
 //! The budget counts the available servers. A server of a rollout or a drain is past its start once
@@ -60,6 +65,8 @@
 //!    2. Replace the server in place.
 //!    3. Queue a request for an extra server. If the quota or the budget allows none, queue a
 //!       *placeholder*, which only reserves a place for a successor.
+//!
+//!    A stranded server is replaced in place if its replacement has found no other one.
 //! 5. **Queue an *alternative* for each crash-looping server:** a second request, which avoids that
 //!    server's place. Rule 2 stops the server once the alternative is granted.
 //!
@@ -93,8 +100,9 @@ mod obstacle;
 mod promises;
 mod report;
 mod revoked;
+mod roster;
 mod rules;
-mod servers;
+mod server;
 mod service;
 #[cfg(any(test, feature = "testing"))]
 pub mod stop_checker;

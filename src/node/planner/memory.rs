@@ -14,7 +14,8 @@ use portwarden_table::{Allocation, AllocationStatus, Claim, InstanceName, Revisi
 use crate::calls::RecentCalls;
 use crate::evidence::{Checks, Evidence, Failure};
 use crate::failed_starts::{FAILURE_TTL, FailedStarts, RecentFailures};
-use crate::servers::{Roster, Server};
+use crate::roster::Roster;
+use crate::server::Server;
 use crate::service::Service;
 
 /// The time after which a grant is offered a second time. It doubles with each further offer,
@@ -41,7 +42,8 @@ pub struct Memory {
 
 #[derive(Debug)]
 struct Observation {
-    held: Arc<Allocation>,
+    /// The ranks at the time of `first_seen`.
+    ranks: Vec<Arc<Allocation>>,
     first_seen: Duration,
     status: AllocationStatus,
     since: Duration,
@@ -125,21 +127,28 @@ impl Memory {
     ) {
         self.has_started |= !roster.servers.is_empty() || roster.requests().next().is_some();
 
-        let is_present = |name: &InstanceName| {
-            roster.servers.binary_search_by(|server| server.name().cmp(name)).is_ok()
+        let find = |name: &InstanceName| {
+            let at = roster.servers.binary_search_by(|server| server.name().cmp(name)).ok()?;
+            Some(&roster.servers[at])
         };
-        let ended: Vec<_> = self.servers.extract_if(.., |name, _| !is_present(name)).collect();
-        for (name, seen) in ended.into_iter().filter(|(_, seen)| seen.is_start_undecided) {
-            match evidence.failure_of(&name) {
+        for (name, seen) in self.servers.iter_mut().filter(|(_, seen)| seen.is_start_undecided) {
+            if find(name).is_some_and(|server| server.ranks.len() >= seen.ranks.len()) {
+                continue;
+            }
+            seen.is_start_undecided = false;
+
+            // The table stops all ranks at the first failure, so only one rank can have failed.
+            match seen.ranks.iter().find_map(|held| Some((held, evidence.failure_of(held.name())?))) {
                 // The only replica that has received the grant may have died.
-                Some(Failure::Uncollected) if seen.offers < 2 => {}
-                Some(failure) => {
+                Some((_, Failure::Uncollected)) if seen.offers < 2 => {}
+                Some((held, failure)) => {
                     let took = self.calls.clock - seen.first_seen;
-                    self.failed_starts.record(&seen.held, failure, took, self.calls.now);
+                    self.failed_starts.record(held, failure, took, self.calls.now);
                 }
                 None => {}
             }
         }
+        self.servers.retain(|name, _| find(name).is_some());
 
         let drain = roster.counted().filter_map(|server| server.drain).min();
         for server in &roster.servers {
@@ -154,7 +163,7 @@ impl Memory {
         let (status, clock) = (server.status, self.calls.clock);
         let is_starting = status == AllocationStatus::Starting;
         let seen = self.servers.entry(server.name().clone()).or_insert_with(|| Observation {
-            held: server.held.clone(),
+            ranks: server.ranks.clone(),
             first_seen: clock,
             status,
             since: clock,
@@ -183,22 +192,19 @@ impl Memory {
     fn judge_start(&mut self, server: &Server, min_ready: Duration) {
         let is_proven =
             server.is_active() && self.history_of(server, min_ready).proven_in.is_zero();
-        let has_failed = server.status == AllocationStatus::Unhealthy || server.is_dead();
-        let held = &server.held;
-        let seen = self.servers.get_mut(held.name()).expect("it was just observed");
+        let seen = self.servers.get_mut(server.name()).expect("it was just observed");
 
         if is_proven && !std::mem::replace(&mut seen.was_proven, true) {
             seen.is_start_undecided = false;
-            self.failed_starts.record_success(held);
-            if let Some(slot) = &held.claim.slot {
-                self.slots.remove(slot);
+            for held in &server.ranks {
+                self.failed_starts.record_success(held);
             }
-        } else if has_failed && std::mem::take(&mut seen.is_start_undecided) {
-            let failure = if server.is_dead() {
-                Failure::Ended { exit_code: None, description: "left orphaned processes".into() }
-            } else {
-                Failure::Unhealthy(held.failed_check().unwrap_or_default().into())
-            };
+            if let Some(slot) = server.slot() {
+                self.slots.remove(&slot);
+            }
+        } else if let Some((held, failure)) = visible_failure(server)
+            && std::mem::take(&mut seen.is_start_undecided)
+        {
             let took = self.calls.clock - seen.first_seen;
             self.failed_starts.record(held, failure, took, self.calls.now);
         }
@@ -233,16 +239,15 @@ impl Memory {
 
     // Offers.
 
-    /// Whether a replica has recently received this grant.
-    pub(crate) fn is_offered(&self, held: &Allocation) -> bool {
-        self.servers.get(held.name()).is_some_and(|seen| self.calls.now < seen.offer_ends)
+    /// Whether a replica has recently received the grants of this server.
+    pub(crate) fn is_offered(&self, server: &Server) -> bool {
+        self.servers.get(server.name()).is_some_and(|seen| self.calls.now < seen.offer_ends)
     }
 
-    /// The time for which a new grant is withheld, because the starts of its slot keep failing.
-    pub(crate) fn start_delay(&self, held: &Allocation) -> Duration {
-        let is_first_offer = self.servers.get(held.name()).is_none_or(|seen| seen.offers == 0);
-        let starts = held.claim.slot.as_ref().and_then(|slot| self.slots.get(slot));
-        match starts {
+    /// The time for which a new server is withheld, because the starts of its slot keep failing.
+    pub(crate) fn start_delay(&self, server: &Server) -> Duration {
+        let is_first_offer = self.servers.get(server.name()).is_none_or(|seen| seen.offers == 0);
+        match server.slot().and_then(|slot| self.slots.get(&slot)) {
             Some(starts) if is_first_offer && starts.count >= IMMEDIATE_STARTS => {
                 (starts.last + RESTART_INTERVAL).saturating_sub(self.calls.now)
             }
@@ -250,17 +255,30 @@ impl Memory {
         }
     }
 
-    pub(crate) fn record_offer(&mut self, held: &Allocation) {
+    pub(crate) fn record_offer(&mut self, server: &Server) {
         let now = self.calls.now;
-        let Some(seen) = self.servers.get_mut(held.name()) else { return };
+        let Some(seen) = self.servers.get_mut(server.name()) else { return };
         seen.offer_ends = now + OFFER_TTL * 2_u32.saturating_pow(seen.offers);
         seen.offers += 1;
 
         if seen.offers == 1
-            && let Some(slot) = &held.claim.slot
+            && let Some(slot) = server.slot()
         {
-            let count = self.slots.get(slot).map_or(0, |starts| starts.count) + 1;
-            self.slots.insert(slot.clone(), Starts { count, last: now });
+            let count = self.slots.get(&slot).map_or(0, |starts| starts.count) + 1;
+            self.slots.insert(slot, Starts { count, last: now });
         }
     }
+}
+
+/// A failure that the table shows while the server exists, with the rank to blame. The loss of a
+/// machine is none, because it says nothing about the version.
+fn visible_failure(server: &Server) -> Option<(&Arc<Allocation>, Failure)> {
+    if let Some(held) = server.orphaned_rank().filter(|_| server.is_dead()) {
+        let description = "left orphaned processes".into();
+        return Some((held, Failure::Ended { exit_code: None, description }));
+    }
+    if server.status != AllocationStatus::Unhealthy || server.lost_rank().is_some() {
+        return None;
+    }
+    server.ranks.iter().find_map(|held| Some((held, Failure::Unhealthy(held.failed_check()?.into()))))
 }

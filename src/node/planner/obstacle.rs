@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_table::{Allocation, AllocationStatus, InstanceName, Refusal, Worker, WorkerName};
+use portwarden_table::{Allocation, AllocationStatus, InstanceName, Refusal, Worker, WorkerName, slot_of_server};
 
 use crate::calls::{CALL_INTERVAL_MAX, DesiredState};
 use crate::evidence::Failure;
 use crate::failed_starts::FailedStart;
 use crate::memory::ServerHistory;
-use crate::servers::{Roster, Server};
+use crate::roster::Roster;
+use crate::server::Server;
 use crate::service::Service;
 
 /// Most ports that a sentence names.
@@ -91,7 +92,7 @@ impl Obstacle {
         // refusal would blame an exclusion that the caller has not sent.
         if let Refusal::NeverFits { name, .. } = refusal
             && let Some((slot, _start)) = name.as_str().rsplit_once('.')
-            && let Some(lost) = slot.parse().ok().and_then(|slot| roster.unreachable_in(&slot))
+            && let Some(lost) = slot.parse().ok().and_then(|slot| roster.unreachable_in(&slot_of_server(&slot)))
         {
             let worker = lost.held.worker.clone();
             let message = format!("worker {worker} is lost, and no other one can serve the claim");
@@ -170,8 +171,14 @@ impl Obstacle {
         let predicate = match server.status {
             _ if server.is_dead() => return None,
             AllocationStatus::Unreachable => "is unreachable".to_string(),
+            AllocationStatus::Unknown if server.ranks.len() < server.nodes() as usize => {
+                format!("has only {} of its {} ranks", server.ranks.len(), server.nodes())
+            }
             AllocationStatus::Unknown => "has lost its `run`".to_string(),
-            AllocationStatus::Unhealthy => format!("is unhealthy: {}", server.held.failed_check()?),
+            AllocationStatus::Unhealthy => {
+                let reason = server.ranks.iter().find_map(|held| held.failed_check())?;
+                format!("is unhealthy: {reason}")
+            }
             AllocationStatus::Starting
             | AllocationStatus::Active
             | AllocationStatus::Draining
@@ -197,6 +204,10 @@ impl Obstacle {
     }
 
     pub(crate) fn settling(server: &Server, history: ServerHistory) -> Obstacle {
+        if let Some(held) = server.uncollected().next().filter(|_| server.nodes() > 1) {
+            return Obstacle::about(ObstacleKind::Settling, held, "waits for its `run`");
+        }
+
         let predicate = match server.status {
             AllocationStatus::Starting => "is starting".to_string(),
             AllocationStatus::Draining | AllocationStatus::Stopping => "is stopping".to_string(),

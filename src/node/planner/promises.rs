@@ -49,13 +49,18 @@ fn check_step(state: &State, call: &Call, step: &Command) {
         (Some(held), _) => belongs_to(call, &held.claim, &held.grant.by),
         (_, Some(request)) => belongs_to(call, &request.claims[0], &request.requested_by),
         _ => {
-            servers(state, call).filter_map(|held| held.fallback()).any(|kept| kept.name() == name)
+            let mut fallbacks = servers(state, call).filter_map(|held| held.fallback());
+            let mut vacated = state.vacancies().map(|vacancy| &vacancy.ended);
+            fallbacks.any(|kept| kept.name() == name)
+                || vacated.any(|old| old.name() == name && belongs_to(call, &old.claim, &old.grant.by))
         }
     };
     assert!(is_own, "service {service} stops {name}, which is not its own");
 
-    let others = servers(state, call).filter(|other| other.name() != name && works(other)).count();
-    if held.is_some_and(|held| works(held)) && others < *count {
+    let working = servers(state, call).filter(|first| works(state, first)).map(|first| first.name());
+    let working: Vec<_> = working.collect();
+    let others = working.len().saturating_sub(1);
+    if held.is_some_and(|held| working.contains(&&held.claim.server_name())) && others < *count {
         let has_guarantee =
             matches!(step, Command::Replace(_)) || state.feature_level < SERVICES_LEVEL;
         let is_allowed = has_guarantee && others + budget.max_unavailable >= *count;
@@ -73,9 +78,18 @@ fn belongs_to(call: &Call, claim: &Claim, sent_by: &Option<Arc<str>>) -> bool {
         && *sent_by == call.caller.as_ref().map(|caller| caller.name.clone())
 }
 
+/// Whether the allocation is the first rank of a server that works. The other ranks must have
+/// started, and may be out of contact.
 #[expect(clippy::disallowed_methods, reason = "a checker must not rely on the planner's inputs")]
-fn works(held: &Allocation) -> bool {
-    let marks = held.marks();
-    let has_mark = marks.unhealthy.is_some() || marks.stop.is_some() || marks.draining.is_some();
-    held.phase() == Phase::Bound && !has_mark && !held.is_out_of_contact()
+fn works(state: &State, first: &Allocation) -> bool {
+    let runs = |held: &&Arc<Allocation>| {
+        let marks = held.marks();
+        let has_mark = marks.unhealthy.is_some() || marks.stop.is_some() || marks.draining.is_some();
+        held.is_confirmed() && !has_mark
+    };
+    let running = state.ranks_of(first).into_iter().filter(runs).count();
+    *first.name() == first.claim.server_name()
+        && running == first.claim.nodes() as usize
+        && first.phase() == Phase::Bound
+        && !first.is_out_of_contact()
 }

@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use itertools::Itertools as _;
-use portwarden_table::{Allocation, AllocationStatus, Millis, State, WorkerPhase};
+use portwarden_table::{Allocation, AllocationStatus, HeldPort, MASTER_PORT, Millis, State, WorkerPhase, limits};
 
 use crate::evidence::{Checks, Evidence};
 use crate::memory::Memory;
 use crate::obstacle::Obstacle;
 use crate::revoked::server_of_revoked_token;
-use crate::servers::{Roster, Server};
+use crate::roster::Roster;
+use crate::server::Server;
 use crate::service::{Call, Service};
 
-/// Most grants in one response.
-const OFFERS_MAX: usize = 32;
+/// Most grants in one response. It suffices for the largest server.
+const OFFERS_MAX: usize = limits::RANKS_MAX as usize;
 /// Most offered grants of one worker that wait for their `run`. By default, sshd drops connections
 /// while 10 are logging in.
 const OFFERS_PER_WORKER_MAX: usize = 8;
@@ -113,14 +114,14 @@ pub fn report(
         obstacles,
         obstacles_to_proof,
         stops_all: service.template.is_none(),
-        servers: roster.servers.into_iter().map(|server| server.held).collect(),
+        servers: roster.servers.into_iter().flat_map(|server| server.ranks).collect(),
     }
 }
 
 /// Whether the planner or a `run` will still act on the server. A stopped one without a `run` can
 /// stay in the table for long, for example on a dead machine.
 pub(crate) fn is_managed(server: &Server) -> bool {
-    !server.status.is_ending() || server.held.is_supervised()
+    !server.status.is_ending() || server.is_supervised()
 }
 
 /// A new leader has not seen the proof, but the server's `run` still reports the passed checks.
@@ -143,34 +144,45 @@ fn offer_grants(
     memory: &mut Memory,
 ) -> Vec<Arc<Allocation>> {
     let (offered, others): (Vec<_>, Vec<_>) =
-        uncollected(roster).partition(|held| memory.is_offered(held));
+        uncollected(roster).partition(|server| memory.is_offered(server));
     let mut offers_by_worker = BTreeMap::new();
-    for held in offered {
+    for held in offered.into_iter().flat_map(Server::uncollected) {
         *offers_by_worker.entry(&held.worker).or_insert(0) += 1;
     }
 
+    // The ranks of a server wait for each other, so one response has all of them.
     let mut to_start = Vec::new();
-    for held in others {
-        let is_startable = call.service.has_version(&held.claim)
-            && call.caller.as_ref().is_none_or(|caller| state.is_accessible(caller, held.name()))
-            && memory.start_delay(held).is_zero();
-        let offers = offers_by_worker.entry(&held.worker).or_insert(0);
-        if is_startable && *offers < OFFERS_PER_WORKER_MAX && to_start.len() < OFFERS_MAX {
-            *offers += 1;
-            memory.record_offer(held);
+    for server in others {
+        let grants = server.uncollected().collect_vec();
+        let is_startable = |held: &&Arc<Allocation>| {
+            call.service.has_version(&held.claim)
+                && call.caller.as_ref().is_none_or(|caller| state.is_accessible(caller, held.name()))
+                && offers_by_worker.get(&held.worker).is_none_or(|n| *n < OFFERS_PER_WORKER_MAX)
+        };
+        if to_start.len() + grants.len() > OFFERS_MAX
+            || !grants.iter().all(is_startable)
+            || !memory.start_delay(server).is_zero()
+        {
+            continue;
+        }
+
+        memory.record_offer(server);
+        for held in grants {
+            *offers_by_worker.entry(&held.worker).or_insert(0) += 1;
             to_start.push(held.clone());
         }
     }
     to_start
 }
 
-fn uncollected(roster: &Roster) -> impl Iterator<Item = &Arc<Allocation>> {
-    roster.counted().map(|server| &server.held).filter(|held| held.is_uncollected())
+/// The servers with a grant that waits for its `run`.
+fn uncollected(roster: &Roster) -> impl Iterator<Item = &Server> {
+    roster.counted().filter(|server| server.uncollected().next().is_some())
 }
 
 fn failed_start(service: &Service, roster: &Roster, memory: &Memory) -> Option<Obstacle> {
     let failed = memory.recent_failures(&service.template.as_ref()?.claim).last()?;
-    let delays = uncollected(roster).map(|held| memory.start_delay(held));
+    let delays = uncollected(roster).map(|server| memory.start_delay(server));
     Some(Obstacle::start_failed(failed, delays.filter(|delay| !delay.is_zero()).min()))
 }
 
@@ -193,9 +205,15 @@ fn waiting_request(state: &State, roster: &Roster, unix_time: Millis) -> Option<
 fn partly_listening(roster: &Roster, evidence: &impl Evidence) -> Option<Obstacle> {
     let mut starting =
         roster.counted().filter(|server| server.status == AllocationStatus::Starting);
-    starting.find_map(|Server { held, .. }| {
-        let closed = evidence.closed_ports_of(held);
-        (1..held.ports.len()).contains(&closed.len()).then(|| Obstacle::closed_ports(held, &closed))
+    starting.find_map(|server @ Server { held, .. }| {
+        // `run` does not wait for the port at which the ranks meet.
+        let is_master = |port: &HeldPort| {
+            server.nodes() > 1 && held.port_name(port).is_some_and(|is| is.as_str() == MASTER_PORT)
+        };
+        let awaited = held.ports.iter().filter(|port| !is_master(port)).collect_vec();
+        let mut closed = evidence.closed_ports_of(held);
+        closed.retain(|number| awaited.iter().any(|port| port.number == *number));
+        (1..awaited.len()).contains(&closed.len()).then(|| Obstacle::closed_ports(held, &closed))
     })
 }
 

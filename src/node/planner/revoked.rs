@@ -13,7 +13,7 @@ use crate::identities::servers_by_service;
 use crate::memory::Memory;
 use crate::obstacle::Obstacle;
 use crate::report::is_managed;
-use crate::servers::server;
+use crate::server::servers_of;
 use crate::service::Call;
 
 /// Names one such server that the caller could stop, unless the caller's own service already runs.
@@ -35,9 +35,9 @@ pub(crate) fn server_of_revoked_token(
     let namesakes = state.services_from(Some(&first)).take_while(|(other, _)| other == name);
     let revoked = namesakes.filter(|(_, other)| other.as_deref().is_some_and(is_revoked));
     revoked.flat_map(|(_, other)| servers_by_service(state, name, other)).find_map(|(id, all)| {
-        let held = all.iter().find(|held| {
-            is_managed(&server(state, held)) && state.is_accessible(caller, held.name())
+        let server = servers_of(state, &all).into_iter().find(|server| {
+            is_managed(server) && state.is_accessible(caller, server.held.name())
         })?;
-        Some(Obstacle::revoked_token(held, &id.prefix()))
+        Some(Obstacle::revoked_token(&server.held, &id.prefix()))
     })
 }

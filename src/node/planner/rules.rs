@@ -1,22 +1,24 @@
 //! The rules that the documentation of the crate lists.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_table::{
     AllocationStatus, Claim, InstanceName, LeaseId, ROLLOUTS_LEVEL, Refusal, Request, RequestKind,
-    SERVICES_LEVEL, State, limits,
+    SERVICES_LEVEL, State, limits, slot_of_server,
 };
 
-use crate::assessment::{Assessment, Member};
+use crate::assessment::Assessment;
 use crate::draft::{Draft, Steps, Unwanted};
 use crate::evidence::Evidence;
 use crate::failed_starts::Avoid;
 use crate::memory::Memory;
 use crate::obstacle::Obstacle;
 use crate::revoked::server_of_revoked_token;
-use crate::servers::{Roster, Server, slot_of};
+use crate::roster::{Roster, is_own, slot_of};
+use crate::server::Server;
 use crate::service::{Call, Template, as_alternative};
 
 /// A call begins no further step once it has this many. The next call continues.
@@ -133,12 +135,27 @@ impl Planner<'_> {
     /// proven.
     fn end_fallbacks(&mut self) {
         let proven = self.assessment.members.iter().filter(|member| member.is_proven);
-        let servers = proven.map(|member| &member.server.held);
-        let wanted = servers.filter(|held| self.call.service.has_version(&held.claim));
-        for fallback in wanted.filter_map(|held| held.fallback()).cloned().collect_vec() {
-            if self.draft.state.allocation(fallback.name()).is_none() {
-                let reason = "its replacement is proven";
-                self.step(|_, draft| draft.stop(fallback.name(), fallback.token, reason, true));
+        let servers = proven.map(|member| &member.server);
+        let wanted = servers.filter(|server| self.call.service.has_version(&server.held.claim));
+        let wanted = wanted.collect_vec();
+
+        let ranks = wanted.iter().flat_map(|server| &server.ranks);
+        let fallbacks = ranks.filter_map(|held| held.fallback());
+        let mut places = fallbacks.map(|kept| (kept.name().clone(), kept.token)).collect_vec();
+
+        // The previous version may have had more ranks. Their slots have kept these places.
+        let slots: BTreeSet<_> = wanted.iter().filter_map(|server| server.slot()).collect();
+        let kept = self.draft.state.kept_places(self.call.prefix()).filter(|held| {
+            let is_replaced = |slot| slots.contains(&slot_of_server(slot));
+            held.claim.nodes() > 1
+                && is_own(self.call, held)
+                && held.claim.slot.as_ref().is_some_and(is_replaced)
+        });
+        places.extend(kept.map(|held| (held.name().clone(), held.token)));
+
+        for (name, token) in places.into_iter().unique_by(|(name, _)| name.clone()) {
+            if self.draft.state.allocation(&name).is_none() {
+                self.step(|_, draft| draft.stop(&name, token, "its replacement is proven", true));
             }
         }
     }
@@ -226,7 +243,7 @@ impl Planner<'_> {
         let held = &server.held;
         let mut later = self.draft.clone();
         later.stop(held.name(), held.token, "outdated", false)?;
-        later.state = later.after_exit(held)?;
+        later.state = later.after_exit(server)?;
 
         let claim = |server: &Server| {
             self.claim_avoiding(template, &self.slot_after(server), Avoid::Nothing)
@@ -247,13 +264,12 @@ impl Planner<'_> {
 
     /// The slot for the successor of a server. A restore can leave a server without one.
     fn slot_after(&self, server: &Server) -> InstanceName {
-        let slot = server.held.claim.slot.clone();
-        slot.unwrap_or_else(|| self.roster.unused_slot(&self.draft.state, self.call))
+        server.slot().unwrap_or_else(|| self.roster.unused_slot(&self.draft.state, self.call))
     }
 
     fn request_missing(&mut self, template: &Template) {
         for slot in self.open_slots(self.assessment.missing()) {
-            let kind = self.kind_instead_of(self.roster.unreachable_in(&slot));
+            let kind = self.kind_instead_of(self.roster.lost_in(&slot));
             if !self.request(template, &slot, kind) {
                 return;
             }
@@ -263,6 +279,7 @@ impl Planner<'_> {
     // Rule 4.
 
     fn replace(&mut self, template: &Template) {
+        while self.can_step() && self.replace_stranded(template) {}
         while self.can_step() && (self.replace_failing(template) || self.replace_old(template)) {}
 
         // The remaining replacements have no place now, so their extra servers wait in the queue.
@@ -273,6 +290,22 @@ impl Planner<'_> {
                 self.request(template, &slot, self.kind_of_replacement());
             }
         }
+    }
+
+    /// Gives the places of a stranded server to its successor. That server may still work, so this
+    /// is the last resort of a service that lacks one. Returns false if it has not done so.
+    fn replace_stranded(&mut self, template: &Template) -> bool {
+        let servers = self.stranded_servers().cloned().collect_vec();
+        !servers.is_empty() && self.replace_in_place(template, &servers)
+    }
+
+    /// The stranded servers that have had `min_ready` to return, if the service lacks servers.
+    fn stranded_servers(&self) -> impl Iterator<Item = &Server> {
+        self.roster.servers.iter().filter(|server| {
+            server.is_stranded()
+                && self.assessment.missing() > 0
+                && self.memory.history_of(server, self.call.service.min_ready).settles_in.is_zero()
+        })
     }
 
     /// Begins the replacement of one failing server. Returns false if there is none, or no place.
@@ -412,8 +445,7 @@ impl Planner<'_> {
         avoid: Avoid,
     ) -> Result<Option<Draft>, Refusal> {
         // Without its `run`, a server does not end when it is asked to.
-        let held = &server.held;
-        if !held.is_supervised() {
+        if !server.ends_on_request() {
             return Ok(None);
         }
 
@@ -421,15 +453,19 @@ impl Planner<'_> {
         let mut claim = self.claim_avoiding(template, &slot, avoid);
         // An unhealthy server may be a failed start itself. If it could not restart on its own
         // worker, the next trial would stop another server.
-        if !server.is_active() && !template.claim.exclusions.contains_key(&held.worker) {
-            claim.exclusions.remove(&held.worker);
+        for worker in server.workers().filter(|_| !server.is_active()) {
+            if !template.claim.exclusions.contains_key(worker) {
+                claim.exclusions.remove(worker);
+            }
         }
 
         // If an extra server waits in the queue, the successor makes it unnecessary. The successor
         // inherits the position of the placeholder in the queue, or else that of this request.
         let missing_slots = self.open_slots(self.assessment.missing());
-        let is_extra = |request: &&Arc<Request>| {
-            server.is_active() && slot_of(request).is_some_and(|slot| !missing_slots.contains(slot))
+        let is_extra = |request: &&Arc<Request>| match slot_of(request) {
+            Some(slot) if server.is_stranded() => missing_slots.last() == Some(slot),
+            Some(slot) => server.is_active() && !missing_slots.contains(slot),
+            None => false,
         };
         let extra = self.roster.waiting.iter().filter(is_extra).min_by_key(|r| r.arrived);
 
@@ -439,8 +475,8 @@ impl Planner<'_> {
             draft.withdraw(extra, Unwanted::Surplus)?;
         }
         let instead_of = placeholder.or(extra).map(|request| &**request);
-        draft.replace(held, self.reason_to_stop(server), claim, instead_of)?;
-        Ok(draft.after_exit(held)?.allocation(&name).is_some().then_some(draft))
+        draft.replace(&server.held, self.reason_to_stop(server), claim, instead_of)?;
+        Ok(draft.after_exit(server)?.allocation(&name).is_some().then_some(draft))
     }
 
     /// Keeps a placeholder in the queue while a successor lacks a place, and no request for an
@@ -454,11 +490,13 @@ impl Planner<'_> {
         let is_needed = is_for_place || self.successor_lacks_quota;
         let is_useful = |request: &Arc<Request>| is_for_place || request.is_over_quota();
         let template = self.call.service.template.as_ref().filter(|_| is_needed);
-        let slot = self.call.placeholder_slot();
-        let wanted = template.map(|own| self.claim_avoiding(own, &slot, Avoid::UnprovenWorkers));
+        let wanted = template.map(|own| self.claim_of_placeholder(own));
 
         if let Some(request) = self.roster.placeholder.clone() {
-            let is_current = |claim: &Claim| claim.exclusions == request.claims[0].exclusions;
+            let is_current = |claim: &Claim| {
+                claim.exclusions == request.claims[0].exclusions
+                    && claim.extensions.replaces == request.claims[0].extensions.replaces
+            };
             if wanted.as_ref().is_some_and(is_current)
                 && is_useful(&request)
                 && !self.memory.calls.is_outdated_request(&request)
@@ -479,29 +517,48 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether the rollout may depend on a reservation behind an outdated server. The request for
-    /// an extra server gets none there, because that server cannot stop before its grant.
+    /// A placeholder for several ranks names the server whose places its successor will get. It
+    /// keeps its choice, because a new placeholder would lose its position.
+    fn claim_of_placeholder(&self, template: &Template) -> Claim {
+        let slot = self.call.placeholder_slot();
+        let mut claim = self.claim_avoiding(template, &slot, Avoid::UnprovenWorkers);
+        if template.nodes > 1 {
+            let placeholder = self.roster.placeholder.as_ref();
+            let chosen = placeholder.and_then(|kept| kept.claims[0].extensions.replaces.as_ref());
+            let servers = self.stranded_servers().chain(self.assessment.servers_to_replace());
+            let names = servers.filter(|server| server.ends_on_request()).map(Server::name);
+            claim.extensions.replaces = names.find_or_first(|name| Some(*name) == chosen).cloned();
+        }
+        claim
+    }
+
+    /// Whether the replacement may depend on a reservation behind an outdated server, or behind the
+    /// ranks that could stay on their workers. The request for an extra server gets none there,
+    /// because that server cannot stop before its grant.
     fn may_need_old_place(&self) -> bool {
         let is_reserving = |request: &Arc<Request>| request.reservation().is_some();
+        let has_usable_place = |server: &Server| {
+            server.nodes() > 1
+                || !server.is_on_draining_worker()
+                    && self.memory.calls.is_outdated(&server.held.claim)
+        };
         self.draft.state.feature_level >= ROLLOUTS_LEVEL
-            && self.assessment.members.iter().any(|Member { server, .. }| {
-                !server.is_on_draining_worker() && self.memory.calls.is_outdated(&server.held.claim)
-            })
+            && self.stranded_servers().chain(self.assessment.servers_to_replace()).any(has_usable_place)
             && (self.roster.placeholder.as_ref().is_some_and(is_reserving)
                 || !self.roster.waiting.iter().any(is_reserving))
     }
 
     fn kind_of_replacement(&self) -> RequestKind {
         let draining = self.roster.counted().filter(|server| server.is_on_draining_worker());
-        self.kind_instead_of(draining)
+        self.kind_instead_of(draining.chain(self.stranded_servers()))
     }
 
     /// Marks a request as a move if it has the size of one of these servers, which must leave their
     /// workers. The queue then ignores how many GPUs its owner holds.
     fn kind_instead_of<'a>(&self, leaving: impl IntoIterator<Item = &'a Server>) -> RequestKind {
-        let gpus = self.call.service.template.as_ref().map(|own| &own.claim.gpus);
+        let size = self.call.service.template.as_ref().map(|own| (own.nodes, &own.claim.gpus));
         let is_move = self.draft.state.feature_level >= SERVICES_LEVEL
-            && leaving.into_iter().any(|server| Some(&server.held.claim.gpus) == gpus);
+            && leaving.into_iter().any(|server| Some((server.nodes(), &server.held.claim.gpus)) == size);
         if is_move { RequestKind::Move } else { RequestKind::Ordinary }
     }
 
@@ -557,8 +614,10 @@ impl Planner<'_> {
     /// server will soon free its place, and the service needs that place for another server.
     fn stop(&mut self, server: &Server) -> bool {
         let held = &server.held;
+        let has_healthy_rank = server.is_dead() && server.nodes() > 1;
         let will_leave = server.is_shutting_down()
-            || server.counts() && (held.is_supervised() || held.is_uncollected());
+            || (server.counts() || has_healthy_rank)
+                && (server.is_supervised() || server.uncollected().next().is_some());
         let for_good = !will_leave || !self.assessment.needs_place_of(server);
         let reason = self.reason_to_stop(server);
         self.step(|_, draft| draft.stop(held.name(), held.token, reason, for_good))
@@ -567,7 +626,10 @@ impl Planner<'_> {
     fn reason_to_stop(&self, server: &Server) -> &'static str {
         let is_outdated = self.memory.calls.is_outdated(&server.held.claim);
         match server.status {
-            _ if server.is_dead() => "only orphaned processes remain",
+            _ if server.is_dead() && server.orphaned_rank().is_some() => {
+                "only orphaned processes remain"
+            }
+            _ if server.is_dead() || server.is_stranded() => "a rank is unreachable",
             AllocationStatus::Unhealthy => "unhealthy",
             AllocationStatus::Unknown => "its `run` is lost",
             AllocationStatus::Draining => "it is shutting down",
@@ -590,13 +652,11 @@ impl Planner<'_> {
     /// Requests a server for the slot. It waits in the queue if it fits nowhere. Returns whether
     /// the slot now has a grant or a request.
     fn request(&mut self, template: &Template, slot: &InstanceName, kind: RequestKind) -> bool {
-        let claim_now = |planner: &Self, draft: &mut Draft| {
-            planner.claim_now(draft, template, slot, Avoid::Nothing)
-        };
         let Some(waiting) = self.roster.request_for(slot) else {
             return self.step(|planner, draft| {
-                let claim = planner.claim_avoiding(template, slot, Avoid::Nothing);
-                claim_now(planner, draft).or_else(|_| draft.queue(claim, kind))
+                let avoid = planner.avoidable_after_exit(template, slot);
+                let claim = planner.claim_avoiding(template, slot, avoid);
+                planner.claim_now(draft, template, slot, avoid).or_else(|_| draft.queue(claim, kind))
             });
         };
 
@@ -607,9 +667,28 @@ impl Planner<'_> {
         let differs = !template.version.matches(&waiting.claims[0])
             || waiting.claims[0].exclusions != plain.exclusions && !self.is_shutting_down();
         if differs && self.can_step() {
-            let _ = self.try_step(claim_now);
+            let _ = self
+                .try_step(|planner, draft| planner.claim_now(draft, template, slot, Avoid::Nothing));
         }
         true
+    }
+
+    /// The strictest level at which the claim fits once the other ranks of the slot's failed server
+    /// have exited. Until then, the place of the rank that has failed may be the only free one.
+    fn avoidable_after_exit(&self, template: &Template, slot: &InstanceName) -> Avoid {
+        let is_leaving = |server: &&Server| {
+            server.nodes() > 1 && server.is_shutting_down() && server.slot().as_ref() == Some(slot)
+        };
+        let leaving = self.roster.servers.iter().find(is_leaving);
+        let Some(Ok(state)) = leaving.map(|server| self.draft.after_exit(server)) else {
+            return Avoid::Nothing;
+        };
+
+        let mut later = self.draft.clone();
+        later.state = state;
+        let fits =
+            |level: &Avoid| later.clone().claim(self.claim_avoiding(template, slot, *level)).is_ok();
+        Avoid::Nothing.and_stricter().find(fits).unwrap_or(Avoid::Nothing)
     }
 
     /// Claims a place that is free now. The first attempt avoids all workers with failed starts,

@@ -5,6 +5,9 @@
 //! request. The hash gives each identity its own slots, so one scan of a prefix finds the servers
 //! and little else. Anybody can copy a name, so the planner also checks the caller of each grant.
 //!
+//! A server on several machines has one allocation for each rank. The table derives the claims of
+//! the others from that of rank 0.
+//!
 //! The names and labels outlive an upgrade. If they changed, all servers would be replaced.
 
 use std::sync::Arc;
@@ -13,19 +16,22 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_identity::Principal;
 use portwarden_table::{
-    Claim, Holder, InstanceName, Invalid, LabelKey, LabelValue, Millis, Placement, Policy,
-    RECONCILED_LABEL, Revision, SERVICE_LABEL, Uid, check_count, check_priority, limits,
+    Claim, FEATURE_LEVEL_MIN, Holder, InstanceName, Invalid, LabelKey, LabelValue, MASTER_PORT, Millis,
+    NODES_LABEL, Placement, Policy, PortRequest, Ports, RANK_LABEL, RANKS_LEVEL, RECONCILED_LABEL, Revision, SERVICE_LABEL, Uid, check_count, check_priority, limits,
 };
 use sha2::{Digest as _, Sha256};
 
 /// Most servers of one service. Each call examines all of them.
 const COUNT_MAX: u32 = 1000;
+/// Most ranks of all its servers together.
+const TOTAL_RANKS_MAX: usize = 4000;
 
 const NAME_LABEL: &str = RECONCILED_LABEL;
 const VERSION_LABEL: &str = "portwarden/version";
 /// The label with a hash of the claim. After a restore, `run` claims specific ports and GPUs, so
 /// the stored claim no longer shows the request.
 const CLAIM_LABEL: &str = "portwarden/claim";
+const CLAIM_HASH_BYTES: usize = 8;
 /// The labels above, and `app`, by which the policy `Spread` groups servers.
 const ADDED_LABELS: usize = 4;
 /// The end of the uid of a request that waits for a better place. A label would count towards the
@@ -69,11 +75,12 @@ impl Budget {
     }
 }
 
-/// The claim of each new server, apart from its name, uid and slot.
+/// The claim of each new server or of its rank 0, apart from its name, uid and slot.
 #[derive(Debug, Clone)]
 pub(crate) struct Template {
     pub claim: Claim,
     pub version: Version,
+    pub nodes: u32,
 }
 
 /// The version that a caller has named, together with its claim. A change of either one makes a
@@ -153,6 +160,34 @@ impl Service {
         Ok(Service { budget: Budget { max_surge, max_unavailable }, ..self })
     }
 
+    /// Gives each server this many ranks. The claim then describes one of them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the number is above its limits, or if the claim does not suit several ranks.
+    pub fn with_nodes(self, nodes: u32) -> Result<Service, Invalid> {
+        if nodes <= 1 {
+            return Ok(self);
+        }
+
+        let most = (TOTAL_RANKS_MAX / self.count.max(1)).min(limits::RANKS_MAX as usize);
+        if nodes as usize > most {
+            let limit = format!("1 to {most} with a count of {}", self.count);
+            return Err(Invalid::new("claim.nodes", nodes, limit));
+        }
+        let template = self.template.map(|own| own.with_nodes(nodes)).transpose();
+        Ok(Service { template: template.map_err(|e| e.within("claim"))?, ..self })
+    }
+
+    /// The lowest feature level at which the table can run the service as requested.
+    pub fn feature_level(&self) -> u32 {
+        match &self.template {
+            Some(own) if own.nodes > 1 => RANKS_LEVEL,
+            Some(own) => own.claim.extensions.feature_level(),
+            None => FEATURE_LEVEL_MIN,
+        }
+    }
+
     /// A service without servers.
     ///
     /// # Errors
@@ -188,9 +223,7 @@ impl Template {
     fn new(service: &LabelValue, version: LabelValue, claim: Claim) -> Result<Template, Invalid> {
         check_count("labels", claim.labels.len(), limits::LABELS_MAX - ADDED_LABELS)?;
         let own_labels = [NAME_LABEL, VERSION_LABEL, CLAIM_LABEL];
-        if let Some(key) = own_labels.iter().find(|key| claim.labels.contains_key(**key)) {
-            return Err(Invalid::new("labels", key, "absent, because the cluster sets it"));
-        }
+        check_lacks_labels(&claim, own_labels.into_iter().chain([NODES_LABEL]))?;
 
         let mut claim = Claim {
             name: valid(service.as_str()),
@@ -217,7 +250,33 @@ impl Template {
         for (key, value) in [SERVICE_LABEL].into_iter().chain(own_labels).zip(values) {
             claim.labels.insert(valid::<LabelKey>(key), value);
         }
-        Ok(Template { claim, version: Version { name: version, claim_hash } })
+        Ok(Template { claim, version: Version { name: version, claim_hash }, nodes: 1 })
+    }
+
+    fn with_nodes(self, nodes: u32) -> Result<Template, Invalid> {
+        let Template { mut claim, version, .. } = self;
+        if let Some(worker) = claim.placement.worker() {
+            let limit = "absent with several nodes, because each rank needs another worker";
+            return Err(Invalid::new("worker", worker, limit));
+        }
+        check_lacks_labels(&claim, [RANK_LABEL])?;
+
+        // The port comes last, because the first one is that for clients.
+        let is_master = |ask: &PortRequest| ask.name == Some(valid(MASTER_PORT));
+        let (master, others): (Vec<_>, Vec<_>) = claim.ports.iter().cloned().partition(is_master);
+        Claim { ports: others.iter().cloned().collect(), ..claim.clone() }.validate()?;
+        let any = PortRequest { name: Some(valid(MASTER_PORT)), range: None, ports: Ports::Count(1) };
+        claim.ports = others.into_iter().chain([master.into_iter().next().unwrap_or(any)]).collect();
+        claim.distinct_worker = true;
+
+        let hashed = format!("{} {nodes}", version.claim_hash);
+        let claim_hash: LabelValue = valid(&hex_hash(hashed.as_bytes(), CLAIM_HASH_BYTES));
+        let labels = [(NODES_LABEL, valid(&nodes.to_string())), (RANK_LABEL, valid("0"))];
+        for (key, value) in labels.into_iter().chain([(CLAIM_LABEL, claim_hash.clone())]) {
+            claim.labels.insert(valid::<LabelKey>(key), value);
+        }
+        claim.validate()?;
+        Ok(Template { claim, version: Version { claim_hash, ..version }, nodes })
     }
 
     /// The claim for one start. Two calls that have read the same revision choose the same name and
@@ -311,6 +370,16 @@ impl Call {
     }
 }
 
+fn check_lacks_labels<'a>(
+    claim: &Claim,
+    keys: impl IntoIterator<Item = &'a str>,
+) -> Result<(), Invalid> {
+    match keys.into_iter().find(|key| claim.labels.contains_key(*key)) {
+        Some(key) => Err(Invalid::new("labels", key, "absent, because the cluster sets it")),
+        None => Ok(()),
+    }
+}
+
 fn parse_name(field: &str, name: &str) -> Result<LabelValue, Invalid> {
     let limit = format!(
         "1 to {} characters of A-Z a-z 0-9 - . _ : /, beginning and ending with a letter or digit",
@@ -325,11 +394,13 @@ fn valid<T: std::str::FromStr<Err = Invalid>>(name: &str) -> T {
     name.parse().expect("a valid name of a service stays valid with a short suffix")
 }
 
-/// Hashes the stored form of a claim, which no upgrade changes. The program is only for display.
+/// Hashes the stored form of a claim, which no upgrade changes. The program is only for display,
+/// and the preferred workers concern only later starts.
 fn hash_of_claim(claim: &Claim) -> LabelValue {
-    let claim = Claim { program: None, ..claim.clone() };
+    let mut claim = Claim { program: None, ..claim.clone() };
+    claim.extensions.prefer = None;
     let bytes = bincode::encode_to_vec(claim, bincode::config::standard());
-    valid(&hex_hash(&bytes.expect("writing to a vector cannot fail"), 8))
+    valid(&hex_hash(&bytes.expect("writing to a vector cannot fail"), CLAIM_HASH_BYTES))
 }
 
 /// The first bytes of the SHA-256, as hexadecimal digits.

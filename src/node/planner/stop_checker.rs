@@ -47,6 +47,7 @@ impl StopChecker {
         let mut outcomes = Vec::new();
         for event in events {
             if let Event::Allocated(new) = event
+                && *new.name() == new.claim.server_name()
                 && let Some(at) = self.position_of_replaced(new)
             {
                 self.0.remove(at);
@@ -76,8 +77,14 @@ impl Followed {
         service(claim) == service(&self.stopped.claim) && *sent_by == self.stopped.grant.by
     }
 
+    /// One of several ranks may stay for ever on a dead machine, which must delay nothing.
     fn has_ended(&self, state: &State) -> bool {
-        state.allocation(self.stopped.name()).is_none()
+        let has_ranks = self.stopped.claim.nodes() > 1;
+        state.ranks_of(&self.stopped).iter().all(|held| has_ranks && held.is_out_of_contact())
+    }
+
+    fn has_rank(&self, held: &Allocation) -> bool {
+        held.claim.server_name() == *self.stopped.name()
     }
 
     fn is_excused_by(&mut self, event: &Event, state: &State) -> bool {
@@ -91,7 +98,7 @@ impl Followed {
                 worker.phase != WorkerPhase::Ready || !worker.quarantined_gpus.is_empty()
             }
             Event::WorkerRemoved(_) => true,
-            Event::Overdue(held) => held.name() == self.stopped.name(),
+            Event::Overdue(held) => self.has_rank(held),
             Event::Dequeued { request, why }
                 if request.claims[0].slot == self.stopped.claim.slot =>
             {
@@ -99,7 +106,7 @@ impl Followed {
                 *why == Departure::LeaseEnded
             }
             Event::Released { allocation, .. } => {
-                self.has_freed_more |= allocation.name() != self.stopped.name();
+                self.has_freed_more |= !self.has_rank(allocation);
                 false
             }
             // A vacancy expires without an event.

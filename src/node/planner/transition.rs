@@ -15,7 +15,8 @@ use portwarden_table::Revision;
 use crate::calls::CALL_INTERVAL_MAX;
 use crate::memory::Memory;
 use crate::report::is_managed;
-use crate::servers::{Roster, Server};
+use crate::roster::Roster;
+use crate::server::Server;
 use crate::service::Service;
 
 /// The time for which a service may have no server that starts, stops or is being proven.

@@ -27,3 +27,6 @@ pub const ROLLOUTS_LEVEL: u32 = 13;
 
 /// The level from which the table has a record of each service of `Reconcile`.
 pub const SERVICE_RECORDS_LEVEL: u32 = 13;
+
+/// The level from which a server of `Reconcile` can have several ranks, and preferred workers.
+pub const RANKS_LEVEL: u32 = 13;

@@ -52,6 +52,7 @@
 //! - The memory held on a GPU is at most its usable memory. An exclusive holder is the only holder
 //!   of its GPU.
 //! - The resources of each vacancy are in service, and belong to no allocation or other vacancy.
+//!   Only that of a rank can be lent to preemptible allocations.
 //! - A GPU UUID belongs to one worker, and so does a network namespace of a machine.
 //! - No two workers manage the same port at their own address. An overlap at an advertised address
 //!   can remain from before 0.8.0, but only an adoption then gives a port a second holder.
@@ -110,7 +111,7 @@ pub use command::outcome::{Applied, Event, Events, Granted, Outcome};
 pub use command::properties::{Growth, Lane, Properties, Target};
 pub use command::refusal::{Denial, Refusal};
 pub use command::shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
-pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, GUARDS_LEVEL, ROLLOUTS_LEVEL, SERVICES_LEVEL};
+pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, GUARDS_LEVEL, RANKS_LEVEL, ROLLOUTS_LEVEL, SERVICES_LEVEL};
 pub use placement::explain::{Explanation, explain};
 pub use placement::gang::placement_order;
 pub use rules::apply::{EntryBudget, apply, settle};
@@ -172,6 +173,7 @@ pub use values::owner::Owner;
 pub use values::place::Place;
 pub use values::predecessor::{Predecessor, PredecessorNode};
 pub use values::quota::{Excess, Limit, Quota, Usage};
+pub use values::ranks::{MASTER_PORT, NODES_LABEL, RANK_LABEL, ServerRank, slot_of_server};
 pub use values::request::{
     Departure, Guarantee, OrderKey, Request, RequestKind, RequestOptions, Reservation, Standing,
     Status, check_priority,

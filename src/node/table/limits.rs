@@ -45,6 +45,10 @@ pub const GPU_MODELS_PER_CLAIM_MAX: usize = 16;
 pub const GPU_MODELS_MAX_BYTES: usize = 256;
 /// Most workers that one claim excludes, as a whole or with some of their GPUs.
 pub const EXCLUSIONS_MAX: usize = 16;
+/// Most preferred workers of a claim. Each server of a service stores the list.
+pub const PREFERRED_WORKERS_MAX: usize = 256;
+/// Most ranks of one server. Their grants must fit into one response of `Reconcile`.
+pub const RANKS_MAX: u32 = 32;
 /// Most ranges on one worker.
 pub const RANGES_MAX: usize = 16;
 /// Most reserved ports on one worker.

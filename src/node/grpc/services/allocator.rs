@@ -236,12 +236,18 @@ impl Write for Collect {
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::COLLECT;
 
     fn command(request: &v1::CollectRequest) -> Result<Command, Status> {
-        Ok(Command::Collect {
-            name: convert::instance(&request.name)?,
-            token: Token(request.token),
-            lease: LeaseId(request.lease),
-            runner: super::holder::parse_runner(request.runner.clone().unwrap_or_default()),
-        })
+        let name = convert::instance(&request.name)?;
+        let (token, lease) = (Token(request.token), LeaseId(request.lease));
+        let runner = super::holder::parse_runner(request.runner.clone().unwrap_or_default());
+
+        let has_final_ports = request.ports_final;
+        if request.as_rank {
+            Ok(Command::CollectRank { name, token, lease, runner, has_final_ports })
+        } else if has_final_ports {
+            Err(errors::invalid(Invalid::new("ports_final", true, "false without as_rank")))
+        } else {
+            Ok(Command::Collect { name, token, lease, runner })
+        }
     }
 
     fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::AttachResponse> {

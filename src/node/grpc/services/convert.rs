@@ -96,6 +96,14 @@ pub fn oldest_known_revision(claims: &[v1::Claim]) -> Revision {
 }
 
 pub(super) fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
+    let only_in_service = "absent, except in the claim of Reconcile";
+    if claim.nodes != 0 {
+        return Err(Invalid::new("nodes", claim.nodes, only_in_service));
+    }
+    if let Some(worker) = claim.prefer.first() {
+        return Err(Invalid::new("prefer", worker, only_in_service));
+    }
+
     Ok(Claim {
         name: InstanceName::parse(&claim.name)?,
         uid: Uid::parse(&claim.uid)?,
@@ -122,7 +130,7 @@ pub(super) fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
         bound: claim.bound,
         labels: parse_labels(&claim.labels)?,
         holder: holder::parse(claim.holder.as_ref())?,
-        extensions: ClaimExtensions { is_ready: claim.ready },
+        extensions: ClaimExtensions { is_ready: claim.ready, ..ClaimExtensions::default() },
         program: non_empty(&claim.program).map(Arc::from),
         adopt: claim
             .adopt
@@ -701,10 +709,18 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         state: Some(state(held.status()).into()),
         fills_slot: Some(held.fills_slot()),
         discovery: None,
-        rank: None,
+        rank: rank(held),
     };
     shown.set_discovery(shown.derive_discovery());
     shown
+}
+
+fn rank(held: &Allocation) -> Option<v1::Rank> {
+    let rank = held.claim.rank()?;
+    // An adoption after a restore lacks the mark, but its program already runs.
+    let ports_final = held.extensions.has_final_ports.is_some() || held.is_confirmed();
+    let server = rank.server.to_string();
+    Some(v1::Rank { number: rank.number, nodes: rank.nodes, server, ports_final })
 }
 
 fn state(status: AllocationStatus) -> v1::allocation::State {

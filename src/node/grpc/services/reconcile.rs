@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use portwarden_identity::Principal;
 use portwarden_planner::{
     self as planner, Call, Checks, Evidence, Obstacle, ObstacleKind, Report, Service, Steps,
@@ -20,6 +21,7 @@ use portwarden_proto::{KEEP_ALIVE_LEASES_MAX, methods, v1};
 use portwarden_server::{CallError, FailureCause, Node, Stage, wall_clock};
 use portwarden_table::{
     Allocation, Claim, Command, InstanceName, Invalid, Leader, Millis, Outcome, Revision, State,
+    WorkerName, check_count, limits,
 };
 use prost::Message as _;
 use tonic::Status;
@@ -51,6 +53,10 @@ impl Method for Reconcile {
 
     fn parse(request: &v1::ReconcileRequest) -> Result<Arc<Service>, Status> {
         parse_service(request).map(Arc::new).map_err(errors::invalid)
+    }
+
+    fn feature_level(service: &Arc<Service>) -> u32 {
+        service.feature_level()
     }
 
     fn denial(service: &Arc<Service>, caller: &Principal) -> Option<&'static str> {
@@ -310,8 +316,9 @@ fn parse_service(request: &v1::ReconcileRequest) -> Result<Service, Invalid> {
     }
 
     let claim = claim.as_ref().ok_or_else(|| Invalid::new("claim", "", "given"))?;
-    let claim = parse_claim(claim).map_err(|e| e.within("claim"))?;
-    Service::new(service, *count, version, claim, *priority, min_ready)?
+    let parsed = parse_claim(claim).map_err(|e| e.within("claim"))?;
+    Service::new(service, *count, version, parsed, *priority, min_ready)?
+        .with_nodes(claim.nodes)?
         .with_budget(request.max_surge, request.max_unavailable)
 }
 
@@ -335,7 +342,7 @@ fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
         ("ready", flag(claim.ready.is_some()), by_run),
         ("holder", flag(has_other_holder), by_run),
         ("confirm_within_ms", number(claim.confirm_within_ms), start_timeout),
-        ("distinct_worker", flag(claim.distinct_worker), "absent, because a server is no gang"),
+        ("distinct_worker", flag(claim.distinct_worker), "absent; `nodes` gives a server several workers"),
     ];
     for (field, value, limit) in unusable {
         if let Some(value) = value {
@@ -343,8 +350,20 @@ fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
         }
     }
 
-    let (name, uid) = ("server".into(), "start".into());
-    convert::parse_claim(&v1::Claim { name, uid, ..claim.clone() })
+    let (name, uid, prefer) = ("server".into(), "start".into(), Vec::new());
+    let mut parsed = convert::parse_claim(&v1::Claim { name, uid, nodes: 0, prefer, ..claim.clone() })?;
+    parsed.extensions.prefer = parse_preferred(&claim.prefer)?;
+    Ok(parsed)
+}
+
+/// Returns `None` for an empty list, which needs no new feature level.
+fn parse_preferred(names: &[String]) -> Result<Option<Arc<[WorkerName]>>, Invalid> {
+    check_count("prefer", names.len(), limits::PREFERRED_WORKERS_MAX)?;
+    let parse = |(i, name): (usize, &String)| {
+        WorkerName::parse(name).map_err(|e| Invalid { field: format!("prefer[{i}]"), ..e })
+    };
+    let workers: Vec<_> = names.iter().enumerate().map(parse).try_collect()?;
+    Ok((!workers.is_empty()).then(|| workers.into_iter().unique().collect()))
 }
 
 // The response.

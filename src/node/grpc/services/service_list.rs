@@ -103,7 +103,9 @@ fn page(
             size_bytes += shown.encoded_len();
             if query.name.is_some() {
                 let show = |held: &Arc<Allocation>| convert::allocation_for(caller, held, state);
-                let servers = found.servers.iter().map(show).take_while(|server| {
+                let by_server = |held: &&Arc<Allocation>| (held.claim.server_name(), held.claim.rank());
+                let servers = found.servers.iter().sorted_by_cached_key(by_server);
+                let servers = servers.map(show).take_while(|server| {
                     size_bytes += server.encoded_len();
                     size_bytes <= PAGE_SOFT_BYTES + PAGE_SOFT_BYTES / 2
                 });
@@ -205,8 +207,8 @@ impl Found<'_> {
             stuck: overview.is_stuck,
             restarts: self.restarts(),
             last_failure: self.last_failure().map(failed_server),
-            nodes: None,
-            active_ranks: 0,
+            nodes: summary.map(|summary| summary.nodes),
+            active_ranks: overview.active_ranks.unwrap_or(0) as u32,
         }
     }
 

@@ -21,7 +21,7 @@ const OMITTED: &str = "portwarden_services_omitted";
 /// The name, the description and the value of a metric. An unknown value has no series.
 type Metric = (&'static str, &'static str, fn(&Found) -> Option<i64>);
 
-const METRICS: [Metric; 9] = [
+const METRICS: [Metric; 11] = [
     ("portwarden_service_wanted_servers", "Servers that the scheduler wants", |found| {
         found.summary.map(|summary| summary.count as i64)
     }),
@@ -30,6 +30,12 @@ const METRICS: [Metric; 9] = [
     }),
     ("portwarden_service_up_to_date_servers", "Active servers of the wanted version", |found| {
         found.overview.up_to_date.map(|number| number as i64)
+    }),
+    ("portwarden_service_nodes", "Ranks of each wanted server, if it has several", |found| {
+        found.summary.map(|summary| summary.nodes.into()).filter(|nodes| *nodes > 1)
+    }),
+    ("portwarden_service_active_ranks", "Active ranks of servers on several machines", |found| {
+        found.overview.active_ranks.map(|number| number as i64)
     }),
     (
         "portwarden_service_last_call_seconds",

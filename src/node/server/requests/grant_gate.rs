@@ -184,7 +184,7 @@ pub fn grants(command: &Command, state: &State) -> bool {
             };
             !claims.iter().all(|claim| is_retry(claim))
         }
-        Command::Collect { name, .. } => {
+        Command::Collect { name, .. } | Command::CollectRank { name, .. } => {
             !state.allocation(name).is_some_and(|held| held.is_confirmed())
         }
         Command::Replace(_) | Command::ReportConflict { .. } => true,

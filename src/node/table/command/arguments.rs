@@ -149,7 +149,7 @@ pub struct Succession {
     pub name: InstanceName,
     pub token: Token,
     pub reason: String,
-    /// The claim of the successor. It must have a slot.
+    /// The claim of the successor, or of its rank 0. It must have a slot.
     pub claim: Arc<Claim>,
     pub priority: i32,
     /// The lease on which the successor waits.

@@ -370,6 +370,15 @@ pub enum Command {
     ConfirmCredentials {
         names: Option<Vec<Arc<str>>>,
     },
+    /// A [`Command::Collect`] for a rank of a server. With `has_final_ports`, it also marks the
+    /// ports as final.
+    CollectRank {
+        name: InstanceName,
+        token: Token,
+        lease: LeaseId,
+        runner: Arc<Runner>,
+        has_final_ports: bool,
+    },
 }
 
 impl Command {

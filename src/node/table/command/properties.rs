@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::Command;
 use super::refusal::Refusal;
-use crate::levels::{FEATURE_LEVEL_MIN, GUARDS_LEVEL};
+use crate::levels::{FEATURE_LEVEL_MIN, GUARDS_LEVEL, RANKS_LEVEL};
 use crate::values::claim::Claim;
 use crate::values::names::{InstanceName, Leader, LeaseId, Uid, WorkerName};
 
@@ -80,8 +80,9 @@ fn weight_items(claim: &Claim) -> usize {
     let models = claim.gpus.as_ref().map_or(0, |gpus| gpus.filter.models.len());
     let exclusions: usize =
         claim.exclusions.values().map(|gpus| 2 + gpus.len() / NUMBERS_PER_ITEM).sum();
+    let workers = exclusions + claim.preferred().len();
 
-    8 + claim.ports.len() + claim.labels.len() + handle + holder + models + exclusions
+    8 + claim.ports.len() + claim.labels.len() + handle + holder + models + workers
 }
 
 impl Command {
@@ -136,7 +137,7 @@ impl Command {
             Command::TakeOver { name, lease, .. } => {
                 (Urgent, Steady, 0, None, Instance(name, Some(*lease)))
             }
-            Command::Collect { name, lease, .. } => {
+            Command::Collect { name, lease, .. } | Command::CollectRank { name, lease, .. } => {
                 (Urgent, Steady, 1, None, Instance(name, Some(*lease)))
             }
             Command::Release { name, .. }
@@ -227,6 +228,7 @@ impl Command {
             }
             Command::Guarded { setting, .. } => setting.0.feature_level().max(GUARDS_LEVEL),
             Command::ConfirmCredentials { .. } => GUARDS_LEVEL,
+            Command::CollectRank { .. } => RANKS_LEVEL,
             _ => FEATURE_LEVEL_MIN,
         }
     }

@@ -37,7 +37,7 @@ impl QueueSearch<'_> {
         // The other servers of the old GPU must be able to follow.
         let for_all = [Arc::new(with_at_least(claim, draining.most_bytes))];
         let places = QueueSearch { claims: &for_all, ..self }.fit(None, budget)?;
-        self.fit_in_reservation(&places[0], budget)
+        self.fit_in_reservation(&places, budget)
     }
 }
 

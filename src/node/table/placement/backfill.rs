@@ -108,19 +108,24 @@ impl State {
     }
 
     /// Whether the head is a placeholder whose successor can get the place of this server. A
-    /// successor replaces one server, so only the first candidate on each worker counts.
+    /// successor replaces one server, so only the first candidate on each worker counts. A
+    /// placeholder for several ranks reserves on several workers, and so names that server.
     pub(crate) fn will_replace(&self, head: &Request, held: &Allocation) -> bool {
         let wanted = &head.claims[0];
-        let is_candidate = |server: &Allocation| {
+        let is_running = |server: &Allocation| {
             server.grant.by == head.requested_by
                 && is_same_service(wanted, &server.claim)
-                && server.claim.labels != wanted.labels
                 && server.stop.is_none()
         };
-        if !head.is_placeholder() || !self.is_server(held) || !is_candidate(held) {
+        if !head.is_placeholder() || !self.is_server(held) || !is_running(held) {
             return false;
         }
+        if let Some(server) = &wanted.extensions.replaces {
+            return held.claim.server_name() == *server;
+        }
 
+        let is_candidate =
+            |server: &Allocation| is_running(server) && server.claim.is_other_version_than(wanted);
         let names = self.worker(&held.worker).into_iter().flat_map(|on| on.allocations.keys());
         let first =
             names.filter_map(|name| self.allocation(name)).find(|other| is_candidate(other));

@@ -29,6 +29,7 @@ use crate::state::State;
 use crate::state::kept_places::{KeptPlace, Part};
 use crate::state::servers::is_same_service;
 use crate::state::worker::Worker;
+use crate::values::allocation::Allocation;
 use crate::values::claim::Claim;
 use crate::values::counted_resources::Counted;
 use crate::values::names::{InstanceName, Millis, WorkerName};
@@ -114,12 +115,15 @@ impl<'a> QueueSearch<'a> {
                 Claimant::BlockedRestart(request) if state.yields_to(vacancy, request) => {
                     Access::Yielded
                 }
+                _ if self.is_of_service(&vacancy.ended) && state.is_kept_for_rollback(vacancy) => {
+                    Access::Own
+                }
+                _ if self.rank == Rank::Preemptible && state.is_lent(vacancy) => Access::Borrows,
                 _ if self.rank > Rank::Priority(vacancy.ended.priority) => Access::Outranks,
                 _ => Access::Denied,
             },
             KeptPlace::Fallback(server, _) => {
-                let is_of_service = |claim: &Arc<Claim>| is_same_service(claim, &server.claim);
-                if *self.owner == server.owner && self.claims.iter().any(is_of_service) {
+                if self.is_of_service(server) {
                     Access::Own
                 } else if self.rank == Rank::Preemptible {
                     Access::Borrows
@@ -141,6 +145,11 @@ impl<'a> QueueSearch<'a> {
                 }
             }
         }
+    }
+
+    fn is_of_service(self, server: &Allocation) -> bool {
+        *self.owner == server.owner
+            && self.claims.iter().any(|claim| is_same_service(claim, &server.claim))
     }
 
     /// Whether an earlier head lends its reserved resources to the claimant. That can depend on all

@@ -136,7 +136,7 @@ fn verdicts(state: &State, claim: &Claim, spread: Option<&Spread>) -> (u64, Vec<
     let mut ports_left = PLACEMENT_PORTS_MAX;
     // The workers that the search would try come first, then all others.
     let tried = candidates::in_order(state, claim, selector, &mut Budget::default());
-    let workers = spread::reorder(spread, claim, tried, &mut Budget::default())
+    let workers = spread::reorder(state, spread, claim, tried, &mut Budget::default())
         .chain(all)
         .filter(|name| seen.insert(*name))
         .take(PLACEMENT_CANDIDATES_MAX)

@@ -58,7 +58,7 @@ fn names_gpus(claim: &Claim) -> bool {
 
 pub(super) fn is_same_request(a: &Claim, b: &Claim) -> bool {
     // A new extension does not compile until it is compared or ignored here.
-    let ClaimExtensions { is_ready: _ } = &a.extensions;
+    let ClaimExtensions { is_ready: _, prefer: _, replaces: _ } = &a.extensions;
     (&a.placement, &a.ports, &a.gpus, a.memory_bytes)
         == (&b.placement, &b.ports, &b.gpus, b.memory_bytes)
         && (a.cpus, &a.exclusions) == (b.cpus, &b.exclusions)

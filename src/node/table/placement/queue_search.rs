@@ -127,6 +127,16 @@ impl<'a> QueueSearch<'a> {
         spread::with_fallback(self.spread(), budget, search).ok()
     }
 
+    /// Finds places that are free now, if more of them are on preferred workers than of `others`.
+    pub(crate) fn fit_better_than(self, others: &[Place], budget: &mut Budget) -> Option<Vec<Place>> {
+        let preferred = self.claims[0].preferred();
+        let score = |places: &[Place]| places.iter().filter(|at| preferred.contains(&at.worker)).count();
+        if score(others) == others.len().min(preferred.len()) {
+            return None;
+        }
+        self.fit(None, budget).filter(|places| score(places) > score(others))
+    }
+
     fn fit_with(
         self,
         first: Option<&'a WorkerName>,
@@ -143,7 +153,7 @@ impl<'a> QueueSearch<'a> {
             let reserved = self.head_without_gpus().into_iter().flat_map(Request::reserved_workers);
             let others = reserved.chain(all.into_iter().flatten());
             let names = first.into_iter().chain(with_room).chain(others);
-            Box::new(spread::reorder(spread, claim, names, budget))
+            Box::new(spread::reorder(self.state, spread, claim, names, budget))
         };
         let view = |worker, budget: &mut _| self.view_to_fit(worker, budget);
         let workers = suitable(self.state, self.claims, names, view, budget).ok()?;

@@ -2,6 +2,7 @@
 //! successor in its reservation (see `rules/queue/successors.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::slice;
 use std::sync::Arc;
 
 use itertools::Itertools as _;
@@ -37,7 +38,7 @@ impl QueueSearch<'_> {
         let fallback = vacancy.ended.fallback()?;
         // The place was kept at the priority of the server, and a lower one does not lose it.
         let search = QueueSearch { rank: Rank::Priority(vacancy.ended.priority), ..self };
-        let places = search.fit_in_reservation(&fallback.place, budget)?;
+        let places = search.fit_in_reservation(slice::from_ref(&fallback.place), budget)?;
         covers((&fallback.claim, &fallback.place.gpus), (claim, &places[0].gpus)).then_some(places)
     }
 
@@ -54,11 +55,7 @@ impl QueueSearch<'_> {
             let worker = self.state.worker(&vacancy.ended.worker)?;
             let view =
                 views.entry(&worker.name).or_insert_with(|| self.restart_view(worker, own, budget));
-            let on_rivals =
-                places.iter().filter(|at| self.state.are_rivals(&worker.name, &at.worker));
-            for port in on_rivals.flat_map(|at| &at.ports) {
-                view.take_port(&claim.name, port.number);
-            }
+            self.withhold_ports_on_rivals(view, claim, &places);
 
             let confined = confine(claim, &vacancy.ended.gpus, worker)?;
             let fit = fits(view, &confined, budget).ok()?.choose(self.state, budget);
@@ -71,24 +68,43 @@ impl QueueSearch<'_> {
         Some(places)
     }
 
-    /// Finds a place for a single claim on the worker and the GPUs that are guaranteed to it. A
-    /// reserved port may have been quarantined since, so it can get others.
+    /// Finds a place for each rank of one server on the worker and the GPUs that are guaranteed to
+    /// it. A reserved port may have been quarantined since, so a rank can get others.
     pub(crate) fn fit_in_reservation(
         self,
-        reserved: &Place,
+        reserved: &[Place],
         budget: &mut Budget,
     ) -> Option<Vec<Place>> {
-        let (claim, worker) = (&self.claims[0], self.state.worker(&reserved.worker)?);
         let Rank::Priority(priority) = self.rank else { return None };
-        if worker.phase != WorkerPhase::Ready {
+        if reserved.is_empty() {
             return None;
         }
 
-        let ports = reserved.ports.iter().map(|port| port.number).collect();
-        let mut view = self.view_as_first(worker, priority, &ports, budget);
-        let confined = confine(claim, &reserved.gpus, worker)?;
-        let fit = fits(&view, &confined, budget).ok()?.choose(self.state, budget);
-        Some(vec![fit.take_from(&mut view, claim)])
+        let mut places = Vec::<Place>::new();
+        let ranks = self.claims.iter().take(self.claims[0].nodes() as usize);
+        for (claim, reserved) in ranks.zip(reserved) {
+            let worker = self.state.worker(&reserved.worker)?;
+            if worker.phase != WorkerPhase::Ready {
+                return None;
+            }
+
+            let ports = reserved.ports.iter().map(|port| port.number).collect();
+            let mut view = self.view_as_first(worker, priority, &ports, budget);
+            self.withhold_ports_on_rivals(&mut view, claim, &places);
+            let confined = confine(claim, &reserved.gpus, worker)?;
+            let fit = fits(&view, &confined, budget).ok()?.choose(self.state, budget);
+            places.push(fit.take_from(&mut view, claim));
+        }
+        Some(places)
+    }
+
+    /// Keeps a claim from the ports that earlier claims of its gang have at the same address.
+    fn withhold_ports_on_rivals(self, view: &mut Worker, claim: &Claim, earlier: &[Place]) {
+        let name = view.name.clone();
+        let on_rivals = earlier.iter().filter(|at| self.state.are_rivals(&name, &at.worker));
+        for port in on_rivals.flat_map(|at| &at.ports) {
+            view.take_port(&claim.name, port.number);
+        }
     }
 
     /// Whether the claims have more ports than before, and too many for the quota. Their other

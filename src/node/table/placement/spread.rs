@@ -14,15 +14,19 @@
 //!
 //! The preference only reorders the first [`PLACEMENT_CANDIDATES_MAX`] candidates of the index of
 //! free capacity. It reads them only up to the first one without a server.
+//!
+//! A claim can also name [preferred workers](Claim::preferred). These come before all others, and
+//! among them again those with the fewest servers.
 
 use std::sync::Arc;
 
-use itertools::Either;
+use itertools::{Either, Itertools as _};
 
 use super::budget::{Budget, LOOKUP_STEPS};
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::state::State;
 use crate::state::servers::{ServerCounts, Service};
+use crate::state::worker::WorkerPhase;
 use crate::values::claim::{Claim, Policy};
 use crate::values::names::WorkerName;
 use crate::values::owner::Owner;
@@ -44,6 +48,11 @@ impl Spread {
     /// The number of servers on this worker from which the claim keeps away.
     pub(crate) fn servers_on(&self, claim: &Claim, worker: &WorkerName) -> u64 {
         Service::of(&self.owner, claim).map_or(0, |service| self.servers.on(&service, worker))
+    }
+
+    /// The key by which [`reorder`] sorts a worker.
+    pub(crate) fn order_of(&self, claim: &Claim, worker: &WorkerName) -> (bool, u64) {
+        (!claim.preferred().contains(worker), self.servers_on(claim, worker))
     }
 
     /// Counts an earlier claim of the same gang.
@@ -69,17 +78,24 @@ pub(crate) fn with_fallback<T, E>(
     search(None, budget)
 }
 
-/// Sorts the candidates of a claim by their number of servers. Equal ones keep their order.
+/// Sorts the candidates of a claim by their number of servers, after its preferred workers. Equal
+/// ones keep their order.
 pub(crate) fn reorder<'a, I: Iterator<Item = &'a WorkerName>>(
+    state: &'a State,
     spread: Option<&Spread>,
     claim: &Claim,
     names: I,
     budget: &mut Budget,
 ) -> impl Iterator<Item = &'a WorkerName> + use<'a, I> {
     let applies = claim.placement.policy() == Policy::Spread && budget.can_afford_preferences();
-    let Some(Spread { owner, servers }) = spread.filter(|_| applies) else {
+    let Some(spread @ Spread { owner, servers }) = spread.filter(|_| applies) else {
         return Either::Left(names);
     };
+
+    let preferred = claim.preferred().iter().filter_map(|name| state.worker(name));
+    let preferred = preferred.filter(|on| on.phase == WorkerPhase::Ready).map(|on| &on.name);
+    let preferred = preferred.sorted_by_cached_key(|name| spread.servers_on(claim, name));
+    budget.add_overhead(LOOKUP_STEPS * claim.preferred().len() as u64);
 
     let mut sorted = FewestServers {
         names,
@@ -91,7 +107,7 @@ pub(crate) fn reorder<'a, I: Iterator<Item = &'a WorkerName>>(
     };
     let first = sorted.next();
     budget.add_overhead(LOOKUP_STEPS * sorted.examined as u64);
-    Either::Right(first.into_iter().chain(sorted))
+    Either::Right(preferred.chain(first).chain(sorted))
 }
 
 /// Yields the workers without a server as it finds them, and afterwards the others.

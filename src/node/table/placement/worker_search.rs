@@ -100,7 +100,7 @@ pub(crate) fn place(
     };
 
     let names = candidates::in_order(state, claim, selector, budget);
-    let names = spread::reorder(spread, claim, names, budget);
+    let names = spread::reorder(state, spread, claim, names, budget);
     let mut names = portwarden_planted::in_hash_order(names);
     let mut search = WorkerSearch { taken, ..WorkerSearch::new(state, claim, selector) };
     let Some(mut best) = search.next_match(&mut names, budget) else {
@@ -113,7 +113,8 @@ pub(crate) fn place(
         && budget.is_ample()
         && let Some(next) = search.next_match(&mut names, budget)
     {
-        if next.flaws() < best.flaws() {
+        let cost = |found: &Match| (!claim.preferred().contains(&found.worker.name), found.flaws());
+        if cost(&next) < cost(&best) {
             best = next;
         }
     }

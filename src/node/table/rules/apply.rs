@@ -113,6 +113,7 @@ impl EntryBudget {
                     return Err(Refusal::Overloaded);
                 }
                 let outcome = command.run(&mut change)?;
+                change.end_ranks_together();
                 Ok(change.update_service_records(command, outcome))
             }),
         };
@@ -186,6 +187,7 @@ fn must_await_scans(state: &State, origin: &Origin, command: &Command) -> bool {
         command,
         Command::GrantLease { .. }
             | Command::Collect { .. }
+            | Command::CollectRank { .. }
             | Command::Attach { .. }
             | Command::Confirm { .. }
             | Command::ConfirmReadiness { .. }
@@ -241,6 +243,9 @@ impl Command {
             Command::ReleaseForGood { name, facts } => change.release_for_good(name, facts),
             Command::Collect { name, token, lease, runner } => {
                 change.collect(name, *token, *lease, runner)
+            }
+            Command::CollectRank { name, token, lease, runner, has_final_ports } => {
+                change.collect_rank(name, *token, *lease, runner, *has_final_ports)
             }
             Command::Stop { name, token, reason, kind } => change.stop(name, *token, reason, *kind),
             Command::StopForGood { name, token, reason, kind } => {

@@ -140,25 +140,39 @@ impl Change<'_> {
         runner: &Arc<Runner>,
     ) -> Result<Outcome, Refusal> {
         let held = self.changeable_allocation(name, token)?;
+        if self.state.rank_of(&held.claim).is_some() {
+            let limit = "no rank of a server on several machines, which needs a `portwarden run` \
+                         of version 0.11 or later";
+            return Err(Invalid::new("name", name, limit).into());
+        }
+        self.give_to_runner(held, lease, runner).map(Outcome::Attached)
+    }
+
+    pub(super) fn give_to_runner(
+        &mut self,
+        held: Arc<Allocation>,
+        lease: LeaseId,
+        runner: &Arc<Runner>,
+    ) -> Result<Arc<Allocation>, Refusal> {
         if held.runner() == Some(&**runner) && held.lease() == Some(lease) {
-            return Ok(Outcome::Attached(held));
+            return Ok(held);
         }
 
         // A backup may lack the runner. Unlike a job, a handover has no other record of its start.
         let may_have_started = held.claim.holder == Holder::Handover && !held.is_uncollected();
         if held.runner().is_some() || held.phase() != Phase::Reserved || may_have_started {
-            return Err(Refusal::Collected { name: name.clone() });
+            return Err(Refusal::Collected { name: held.name().clone() });
         }
         if held.lease() != Some(lease) {
             self.check_lease(Some(lease), 0)?;
         }
 
-        Ok(Outcome::Attached(self.put_changed_allocation(Allocation {
+        Ok(self.put_changed_allocation(Allocation {
             lifecycle: Lifecycle::Reserved { lease: Some(lease) },
             collection: Collection::Collected(runner.clone()),
             last_change: Some(LastChange { from: held.version, kind: ChangeKind::Attached }),
             ..Allocation::clone(&held)
-        })))
+        }))
     }
 
     /// Sets or removes the unhealthy mark. An existing mark stays, so that its age is that of the

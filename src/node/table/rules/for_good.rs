@@ -124,12 +124,15 @@ impl Change<'_> {
         if self.give_up(found) { Outcome::VacancyEnded } else { Outcome::Stopping(None) }
     }
 
-    /// Makes the allocation with this token leave no vacancy, whoever releases it. The stop or the
-    /// release that follows cannot be refused, because it has the same token.
+    /// Makes the server with this token leave no vacancy, whoever releases its ranks. The stop or
+    /// the release that follows cannot be refused, because it has the same token.
     fn rule_out_restart(&mut self, name: &InstanceName, token: Token) {
-        let Some(held) = self.state.allocation(name) else { return };
-        if held.token == token && held.is_restartable() {
-            let mut last = Allocation::clone(held);
+        let Some(named) = self.state.allocation(name).filter(|held| held.token == token) else {
+            return;
+        };
+
+        let ranks = self.state.ranks_of(named).into_iter().filter(|held| held.is_restartable());
+        for mut last in ranks.map(|held| Allocation::clone(held)).collect_vec() {
             last.extensions.is_own_stop = Some(false);
             self.events.push(Event::Updated(self.state.put_allocation(last)));
         }

@@ -26,6 +26,7 @@ mod quarantines;
 pub(crate) mod queue;
 mod quota_deadlines;
 mod quotas;
+mod ranks;
 mod release;
 mod replicas;
 mod restarts;

@@ -23,6 +23,7 @@ use crate::values::allocation::{
 };
 use crate::values::claim::{PortRequest, Ports};
 use crate::values::holder::Holder;
+use crate::values::invalid::Invalid;
 use crate::values::lifecycle::{Lifecycle, StopCause};
 use crate::values::names::{InstanceName, Port, Revision, Token};
 
@@ -57,6 +58,10 @@ impl Change<'_> {
         let from = check_version(&held, version)?;
         if !held.ports.iter().any(|p| p.number == number) {
             return Err(Refusal::PortNotHeld { name: name.clone(), port });
+        }
+        if held.extensions.has_final_ports.is_some() {
+            let limit = "no rank whose ports are final, because the other ranks may use them";
+            return Err(Invalid::new("name", name, limit).into());
         }
 
         let mut worker = self.worker_of(&held)?;

@@ -160,7 +160,9 @@ impl Change<'_> {
         let mut earlier = self.state.occupants(slot);
         earlier.retain(|occupant| occupant.grant.gang < held.grant.gang);
 
-        let spared = if can_serve(held) { 0 } else { 1 };
+        // A further rank is confirmed as soon as it runs. Only rank 0 shows that the server works.
+        let is_further_rank = self.state.rank_of(&held.claim).is_some_and(|rank| rank.number > 0);
+        let spared = if can_serve(held) && !is_further_rank { 0 } else { 1 };
         for occupant in earlier.iter().skip(spared) {
             self.ask_to_stop(occupant, StopCause::Requested, "replaced while its worker was lost");
         }

@@ -22,6 +22,7 @@
 //!   ends if a part of it is taken, or goes out of service.
 //! - A claim of the same owner and slot that fits into it goes before all reservations up to its
 //!   priority. A claim that does not fit competes like a new one, but may use the vacancy too.
+//! - A new claim leaves it for a free place on one of its preferred workers.
 //! - Its 30 s stand still while a waiting request of the slot accepts its worker. It still ends at
 //!   the time limit, and half an hour after the slot's last working server.
 //! - After its first 30 s, a waiting restart that is earlier in the queue may take it.
@@ -30,7 +31,8 @@
 //! - Its own claim and quota give its time limit, unless an operator has set a longer one. The
 //!   limit counts from the same moment as before. If no time remains, the claim is a new arrival.
 //!
-//! The scripts `restart*` in `tests/scripts` run these cases.
+//! `ranks.rs` has the exceptions for the ranks of a server. The scripts `restart*` in
+//! `tests/scripts` run these cases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -138,7 +140,9 @@ impl Change<'_> {
         if let Some(places) = self.find_restart(claims, to) {
             self.check_lease(to.options.wait, 0)?;
             self.check_leases(claims)?;
-            return Ok(Placed::Now(Decision::from_places(places, Entitlement::Kept)));
+            let kept = |places| Decision::from_places(places, Entitlement::Kept);
+            let preferred = self.find_preferred(claims, to, &places);
+            return Ok(Placed::Now(preferred.unwrap_or_else(|| kept(places))));
         }
 
         // A claim outside the slots must not get their places by joining the gang.
@@ -163,6 +167,30 @@ impl Change<'_> {
                 )))
             }
             placed => Ok(placed),
+        })
+    }
+
+    /// Finds free places of which more are on preferred workers than of the `kept` ones. The claims
+    /// compete for these like new ones.
+    fn find_preferred(
+        &mut self,
+        claims: &[Arc<Claim>],
+        to: &Grantee,
+        kept: &[Place],
+    ) -> Option<Decision> {
+        // An earlier head may still get the resources that look free.
+        if claims[0].preferred().is_empty() || self.state.needs_dispatch() {
+            return None;
+        }
+
+        self.state.refresh_free_index();
+        self.as_seen_by(to, claims, |change, own| {
+            if change.state.excess(&to.owner, claims, to.order_key).is_some() {
+                return None;
+            }
+            let places = change
+                .with_budget(|state, budget| to.search(state, claims).fit_better_than(kept, budget))?;
+            Some(Decision::from_places(places, Entitlement::Turn(own.to_vec())))
         })
     }
 
@@ -241,6 +269,9 @@ impl Change<'_> {
                 Some(request) if self.state.accepts_worker_of(request, &vacancy) => {
                     vacancy.until_after_pause(from, now)
                 }
+                _ if self.state.is_kept_for_rollback(&vacancy) => {
+                    vacancy.until_after_pause(from, now)
+                }
                 _ => vacancy.until,
             };
 
@@ -248,7 +279,11 @@ impl Change<'_> {
                 self.forfeit_vacancy(&vacancy.key());
             } else if until != vacancy.until {
                 self.work += 1;
-                has_prolonged |= vacancy.is_prolonged(now) && !vacancy.is_prolonged(from);
+                let is_newly_prolonged = vacancy.is_prolonged(now) && !vacancy.is_prolonged(from);
+                has_prolonged |= is_newly_prolonged;
+                if is_newly_prolonged && self.state.is_lent(&vacancy) {
+                    self.state.schedule_worker_scan(&vacancy.ended.worker);
+                }
                 self.state.take_vacancy(&vacancy.key());
                 self.state.put_vacancy(Arc::new(Vacancy { until, ..Vacancy::clone(&vacancy) }));
             }

@@ -14,7 +14,7 @@
 //! - A record begins with the grant of a server. A server from before [`SERVICE_RECORDS_LEVEL`]
 //!   begins it by ending without a stop mark.
 //! - A *restart* is the end of a server that has run, and has either failed its checks or ended
-//!   although nobody had begun to end it.
+//!   although nobody had begun to end it. Of several ranks, only the first one counts.
 //! - A command for good *deletes* the service if it names one of its servers or its id, and all
 //!   remaining servers have a stop mark.
 
@@ -29,6 +29,7 @@ use crate::state::State;
 use crate::state::service_records::{FailedServer, ServiceKey, ServiceRecord};
 use crate::values::allocation::Allocation;
 use crate::values::names::{InstanceName, Millis};
+use crate::values::ranks::{ServerRank, name_of_rank};
 
 impl Change<'_> {
     /// Updates the records after a command has run, and returns its final outcome.
@@ -122,6 +123,7 @@ impl State {
             && !held.is_uncollected()
             && let Some(key) = ServiceKey::of(held)
             && let Some(old) = self.service_records.get(&key)
+            && !old.last_failure.as_ref().is_some_and(|last| is_other_rank(&last.name, held))
         {
             let (name, worker) = (held.name().clone(), held.worker.clone());
             let record = ServiceRecord {
@@ -132,4 +134,11 @@ impl State {
             self.service_records.put(Arc::new(record));
         }
     }
+}
+
+/// Whether the name is that of another rank of the allocation's server.
+fn is_other_rank(name: &InstanceName, held: &Allocation) -> bool {
+    held.claim.rank().is_some_and(|ServerRank { server, nodes, .. }| {
+        (0..nodes).any(|number| name_of_rank(&server, number).as_ref() == Some(name))
+    })
 }

@@ -124,13 +124,18 @@ impl Worker {
     /// only on a copy.
     pub(super) fn withhold_fallback(&mut self, server: &Allocation, fallback: &Fallback) {
         let (claim, gpus) = fallback.beyond(server);
+        self.withhold_rest(&claim, &gpus);
+    }
+
+    /// Marks the free part of a slot's place as held. Call this only on a copy.
+    pub(super) fn withhold_rest(&mut self, claim: &Claim, gpus: &[HeldGpu]) {
         for gpu in &mut self.gpus {
             if let Some(kept) = gpus.iter().find(|kept| kept.index == gpu.index) {
                 gpu.held_bytes += gpu.taken_bytes(kept.share()).min(gpu.free_bytes());
                 gpu.is_kept = true;
             }
         }
-        self.withhold_counted(&claim);
+        self.withhold_counted(claim);
     }
 
     /// Marks as much of these resources as held as is free. Call this only on a copy.

@@ -147,6 +147,10 @@ impl Worker {
         let name = self.name.clone();
         for part in kept.parts_on(&name) {
             match kept {
+                // A preemptible job may have borrowed some of it.
+                KeptPlace::Vacancy(_) if part.claim.rank().is_some() => {
+                    self.withhold_rest(part.claim, part.gpus)
+                }
                 KeptPlace::Vacancy(_) => _ = self.withhold_all(part.claim, part.gpus),
                 KeptPlace::Fallback(server, fallback) => self.withhold_fallback(server, fallback),
                 // Others may still hold some of it.

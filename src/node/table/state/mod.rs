@@ -29,6 +29,7 @@ pub(crate) mod port_pool;
 pub(crate) mod port_states;
 pub(crate) mod queue;
 pub(crate) mod quotas;
+mod ranks;
 pub(crate) mod recent_settings;
 mod server_quota;
 pub(crate) mod servers;

@@ -118,15 +118,20 @@ impl State {
         most_lasting(self.excesses(owner, claims, order_key))
     }
 
-    /// Like [`State::excesses`], if `old` ends before the claims are granted.
+    /// Like [`State::excesses`], if the ranks in `old` end before the claims are granted.
     pub(crate) fn excesses_in_exchange_for(
         &self,
-        old: &Arc<Allocation>,
+        old: &[Arc<Allocation>],
         owner: &Owner,
         claims: &[Arc<Claim>],
         order_key: OrderKey,
     ) -> Vec<Excess> {
-        self.excesses_without(std::slice::from_ref(old), owner, claims, order_key)
+        let mut replaced = old.to_vec();
+        // The successor does not wait for a rank on a dead machine, but exempts it.
+        if old.iter().any(|held| self.rank_of(&held.claim).is_some()) {
+            replaced.extend(self.exempted_by(owner, claims));
+        }
+        self.excesses_without(&replaced, owner, claims, order_key)
     }
 
     pub(crate) fn excesses(
@@ -204,8 +209,7 @@ impl State {
     pub(crate) fn is_leaving_shared_gpu(&self, owner: &Owner) -> bool {
         let heads = self.queue.reserved_by.values(owner.clone());
         heads.map(|head| self.queue.get(head.arrived)).any(|head| {
-            let old = self.server_replaced_by(head);
-            old.is_some_and(|old| old.gpus.iter().any(|gpu| !gpu.exclusive))
+            self.replaced_by(head).iter().any(|old| old.gpus.iter().any(|gpu| !gpu.exclusive))
                 && self.further_need(head, Limit::Gpus) > 0
         })
     }
@@ -218,19 +222,21 @@ impl State {
         }
         let need = self.need(&head.claims, limit);
         let Some(guarantee) = head.guarantee() else { return need };
-        let vacated = || self.vacancies_for(head).next().map(|vacancy| &vacancy.ended);
-        let old = self.server_replaced_by(head).or_else(vacated);
-        let Some(old) = old.filter(|old| old.owner == head.owner) else { return need };
+        let vacated = self.vacancies_for(head).map(|vacancy| &vacancy.ended);
+        let nodes = head.extensions.replaced_ranks.unwrap_or(1) as usize;
+        let ranks = self.replaced_by(head).into_iter().chain(vacated).take(nodes);
 
-        let mut returned = Usage::default();
-        returned.count(old, true);
-        // The owner may stay on a shared GPU that the successor leaves.
-        let place = &guarantee.reservation.places[0];
-        let is_returned = |gpu: &&HeldGpu| {
-            let is_kept = place.gpus.iter().any(|new| new.index == gpu.index);
-            gpu.exclusive || is_kept && place.worker == old.worker
-        };
-        returned.gpus = old.gpus.iter().filter(is_returned).count() as u64;
+        let (mut returned, mut returned_gpus) = (Usage::default(), 0);
+        for old in ranks.filter(|old| old.owner == head.owner) {
+            // The owner may stay on a shared GPU that the successor leaves.
+            let place = guarantee.reservation.places.iter().find(|at| at.worker == old.worker);
+            let is_returned = |gpu: &&HeldGpu| {
+                gpu.exclusive || place.is_some_and(|at| at.gpus.iter().any(|g| g.index == gpu.index))
+            };
+            returned.count(old, true);
+            returned_gpus += old.gpus.iter().filter(is_returned).count() as u64;
+        }
+        returned.gpus = returned_gpus;
         need.saturating_sub(returned.of(limit))
     }
 

@@ -92,7 +92,9 @@ impl State {
     pub(super) fn growth(&self, placeholder: &Request, limit: Limit) -> u64 {
         let Some(old) = self.server_of_other_version(placeholder) else { return 0 };
         let mut returned = Usage::default();
-        returned.count(old, true);
+        for rank in self.ranks_of(old) {
+            returned.count(rank, true);
+        }
         self.need(&placeholder.claims, limit).saturating_sub(returned.of(limit))
     }
 
@@ -139,11 +141,12 @@ impl State {
 
     /// A server that the head may replace, because it belongs to another version of its service.
     fn server_of_other_version(&self, head: &Request) -> Option<&Allocation> {
-        let labels = &head.claims[0].labels;
-        let service = (labels.get(RECONCILED_LABEL)?.clone(), head.requested_by.clone());
+        let wanted = &head.claims[0];
+        let service = (wanted.labels.get(RECONCILED_LABEL)?.clone(), head.requested_by.clone());
         let names = self.indexes.reconciled.0.get(&service)?.iter();
         let mut servers = names.take(PLACEMENT_CANDIDATES_MAX).filter_map(|n| self.allocation(n));
-        let old = servers.find(|held| held.stop.is_none() && held.claim.labels != *labels)?;
+        let old =
+            servers.find(|held| held.stop.is_none() && held.claim.is_other_version_than(wanted))?;
         Some(old)
     }
 

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use itertools::Itertools as _;
+use smallvec::SmallVec;
 
 use super::State;
 use super::worker::{Worker, WorkerPhase};
@@ -13,6 +14,7 @@ use crate::values::allocation::{Allocation, HeldGpu};
 use crate::values::claim::Claim;
 use crate::values::names::{InstanceName, Millis, WorkerName};
 use crate::values::owner::Owner;
+use crate::values::ranks::name_of_rank;
 use crate::values::request::Request;
 use crate::values::vacancy::{OwnedSlot, Vacancy};
 
@@ -48,11 +50,17 @@ impl State {
         ended.map(|vacancy| &vacancy.ended).chain(outgoing)
     }
 
-    /// The server that a guaranteed request replaces, until it has ended.
-    pub(crate) fn server_replaced_by(&self, request: &Request) -> Option<&Arc<Allocation>> {
+    /// The ranks of the server that a guaranteed request replaces, each until it has ended. A rank
+    /// on a dead machine may never end, so the request does not wait for it.
+    pub(crate) fn replaced_by(&self, request: &Request) -> SmallVec<&Arc<Allocation>, 1> {
+        let Some(guarantee) = request.guarantee() else { return SmallVec::new() };
+        let nodes = request.extensions.replaced_ranks.unwrap_or(1);
+        let names = (0..nodes).filter_map(|number| name_of_rank(&guarantee.replaces, number));
+
         // A later allocation can have the same name.
-        let named = self.allocation(&request.guarantee()?.replaces);
-        named.filter(|held| held.grant.gang < request.arrived)
+        let named = names.filter_map(|name| self.allocation(&name));
+        let old = named.filter(|held| held.grant.gang < request.arrived);
+        old.filter(|held| nodes == 1 || !held.is_out_of_contact()).collect()
     }
 
     pub(crate) fn vacancies_on<'a>(
@@ -226,15 +234,30 @@ impl State {
         worker: &Worker,
         goes_first: impl Fn(&Vacancy) -> bool,
     ) -> Vec<Arc<Vacancy>> {
+        let has_lent = self.vacancies_on(&worker.name).any(|vacancy| self.is_lent(vacancy));
+        let mut after_preemption = has_lent.then(|| self.without_preemptible(worker));
         let mut rest = worker.clone();
+
         self.vacancies_on(&worker.name)
             .sorted_by_cached_key(|vacancy| (goes_first(vacancy), Reverse(vacancy.ended.priority)))
             .filter(|vacancy| {
                 let Allocation { claim, gpus, .. } = &*vacancy.ended;
-                !(worker.has_in_service(gpus) && rest.withhold_all(claim, gpus))
+                let has_room = worker.has_in_service(gpus)
+                    && (self.is_lent(vacancy) || rest.withhold_all(claim, gpus))
+                    && after_preemption.as_mut().is_none_or(|later| later.withhold_all(claim, gpus));
+                !has_room
             })
             .cloned()
             .collect()
+    }
+
+    fn without_preemptible(&self, worker: &Worker) -> Worker {
+        let mut later = worker.clone();
+        let holders = worker.allocations.keys().filter_map(|name| self.allocation(name));
+        for held in holders.filter(|held| held.grant.preemptible) {
+            later.free(held, None);
+        }
+        later
     }
 }
 

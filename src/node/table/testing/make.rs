@@ -457,6 +457,10 @@ pub fn collect(name: &str, token: Token, lease: LeaseId, pid: u32) -> Command {
     Command::Collect { name: instance(name), token, lease, runner: runner(pid) }
 }
 
+pub fn collect_rank(name: &str, token: Token, lease: LeaseId, has_final_ports: bool) -> Command {
+    Command::CollectRank { name: instance(name), token, lease, runner: runner(7), has_final_ports }
+}
+
 pub fn unlist(name: &str, token: Token) -> Command {
     Command::Unlist { name: instance(name), token, reason: String::new() }
 }

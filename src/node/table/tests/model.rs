@@ -455,6 +455,7 @@ impl Model {
             Command::Cancel { .. }
             | Command::Dispatch
             | Command::Replace(_)
+            | Command::CollectRank { .. }
             | Command::MarkOverdue { .. }
             | Command::Tick { .. }
             | Command::Update { .. }

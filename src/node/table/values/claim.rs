@@ -230,7 +230,13 @@ impl Claim {
         let exclusions: usize =
             exclusions.map(|(on, gpus)| ITEM_BYTES + on.as_str().len() + 4 * gpus.len()).sum();
         let labels = label_bytes(&self.labels);
-        names + terms + ports + models + exclusions + labels + self.holder.data_bytes()
+        let preferred: usize = self.preferred().iter().map(|on| ITEM_BYTES + on.as_str().len()).sum();
+        names + terms + ports + models + exclusions + preferred + labels + self.holder.data_bytes()
+    }
+
+    /// The workers on which the instance should start if it can.
+    pub fn preferred(&self) -> &[WorkerName] {
+        self.extensions.prefer.as_deref().unwrap_or_default()
     }
 
     pub(crate) fn has_selector(&self) -> bool {
@@ -264,6 +270,7 @@ impl Claim {
             return Err(Invalid::new("slot", slot, format!("a prefix of the name {}", self.name)));
         }
         check_count("labels", self.labels.len(), LABELS_MAX)?;
+        check_count("prefer", self.preferred().len(), PREFERRED_WORKERS_MAX)?;
 
         check_count("exclude", self.exclusions.len(), EXCLUSIONS_MAX)?;
         for gpus in self.exclusions.values() {
@@ -398,7 +405,7 @@ impl Claim {
     /// that is taken mentions it.
     pub fn first_difference(&self, other: &Claim) -> Option<Difference> {
         // A new extension does not compile until it is compared or ignored here.
-        let ClaimExtensions { is_ready: _ } = &self.extensions;
+        let ClaimExtensions { is_ready: _, prefer: _, replaces: _ } = &self.extensions;
 
         [
             (Difference::Uid, self.uid != other.uid),

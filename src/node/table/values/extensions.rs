@@ -22,8 +22,8 @@ use bincode::{BorrowDecode, Encode};
 
 use super::clock::Restart;
 use super::fallback::Fallback;
-use super::names::Millis;
-use crate::levels::{FEATURE_LEVEL_MIN, ROLLOUTS_LEVEL, SERVICES_LEVEL};
+use super::names::{InstanceName, Millis, WorkerName};
+use crate::levels::{FEATURE_LEVEL_MIN, RANKS_LEVEL, ROLLOUTS_LEVEL, SERVICES_LEVEL};
 
 const END_TAG: u8 = 0;
 
@@ -86,6 +86,11 @@ extensions! {
     pub struct ClaimExtensions {
         /// Whether an adopted instance is ready for requests. A retry may have another value.
         1 => is_ready: bool, since FEATURE_LEVEL_MIN;
+        /// The workers that a claim with the policy `Spread` tries first (`placement/spread.rs`). A
+        /// retry may have other ones.
+        2 => prefer: Arc<[WorkerName]>, since RANKS_LEVEL;
+        /// The server behind whose ranks a placeholder may reserve (`successors.rs`).
+        3 => replaces: InstanceName, since RANKS_LEVEL;
     }
 }
 
@@ -99,6 +104,8 @@ extensions! {
         3 => is_move: bool, since SERVICES_LEVEL;
         /// The cluster clock until which a placeholder keeps its free place (`successors.rs`).
         4 => turn_ends: Millis, since ROLLOUTS_LEVEL;
+        /// The number of ranks of the server that a successor replaces, if it has several.
+        5 => replaced_ranks: u32, since RANKS_LEVEL;
     }
 }
 
@@ -118,6 +125,8 @@ extensions! {
         /// The cluster clock until which it may exceed a quota (`quota_deadlines.rs`).
         5 => quota_deadline: Millis, since ROLLOUTS_LEVEL;
         6 => fallback: Arc<Fallback>, since ROLLOUTS_LEVEL;
+        /// The runner of a rank has checked its ports, and none can be replaced any more.
+        7 => has_final_ports: bool, since RANKS_LEVEL;
     }
 }
 

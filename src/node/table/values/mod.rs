@@ -27,6 +27,7 @@ pub(crate) mod owner;
 pub(crate) mod place;
 pub(crate) mod predecessor;
 pub(crate) mod quota;
+pub(crate) mod ranks;
 pub(crate) mod request;
 pub(crate) mod run_times;
 pub(crate) mod selector;

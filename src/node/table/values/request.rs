@@ -71,6 +71,7 @@ impl From<RequestKind> for RequestExtensions {
             is_placeholder: kind.is_placeholder().then_some(true),
             is_move: kind.is_move().then_some(true),
             turn_ends: None,
+            replaced_ranks: None,
         }
     }
 }
@@ -377,7 +378,7 @@ impl Reservation {
 /// The fields of a claim that decide where it fits.
 fn needs(claim: &Arc<Claim>) -> impl Encode + PartialEq {
     // A new extension does not compile until it is returned or ignored here.
-    let ClaimExtensions { is_ready: _ } = &claim.extensions;
+    let ClaimExtensions { is_ready: _, prefer: _, replaces: _ } = &claim.extensions;
     let resources = (&claim.ports, &claim.gpus, claim.memory_bytes, claim.cpus);
     (claim.distinct_worker, &claim.placement, resources, &claim.exclusions)
 }
@@ -385,7 +386,7 @@ fn needs(claim: &Arc<Claim>) -> impl Encode + PartialEq {
 /// Computes the shape of a request.
 pub(crate) fn shape(claims: &[Arc<Claim>], options: RequestOptions) -> Shape {
     // A new extension does not compile until it is hashed or ignored here.
-    let RequestExtensions { is_successor: _, is_placeholder: _, is_move: _, turn_ends: _ } =
+    let RequestExtensions { is_successor: _, is_placeholder: _, is_move: _, turn_ends: _, replaced_ranks: _ } =
         options.extensions;
     let mut hasher = Hasher::default();
     if options.kind().has_own_line() {

@@ -163,11 +163,10 @@ fn find_victims(
     let find = |spread: Option<&Spread>, budget: &mut Budget| {
         let names = |claim, budget: &mut _| -> Names<'_> {
             let all = names(claim, budget);
-            Box::new(spread::reorder(spread, claim, all, budget))
+            Box::new(spread::reorder(state, spread, claim, all, budget))
         };
-        let servers_on =
-            |worker: &_| spread.map_or(0, |own| own.servers_on(&head.claims[0], worker));
-        least_loss(search, names, may_end, servers_on, budget).ok_or(())
+        let order_of = |worker: &_| spread.map(|own| own.order_of(&head.claims[0], worker));
+        least_loss(search, names, may_end, order_of, budget).ok_or(())
     };
     let spread = search.spread().filter(|_| state.feature_level >= ROLLOUTS_LEVEL);
     let Clearance { places, holders } = spread::with_fallback(spread, budget, find).ok()?;
@@ -227,13 +226,13 @@ struct Choice<'a> {
 }
 
 /// Like [`QueueSearch::clear`], but compares several workers, and returns the holders with the
-/// lowest [`Loss`]. Only the workers with the fewest `servers_on` them compete, and `names` must
-/// list those first.
-pub(super) fn least_loss<'a>(
+/// lowest [`Loss`]. Only the workers with the lowest `order_of` compete, and `names` must list
+/// those first.
+pub(super) fn least_loss<'a, K: Ord>(
     search: QueueSearch<'a>,
     names: impl Fn(&'a Claim, &mut Budget) -> Names<'a>,
     may_end: impl Fn(&Allocation) -> bool,
-    servers_on: impl Fn(&WorkerName) -> u64,
+    order_of: impl Fn(&WorkerName) -> K,
     budget: &mut Budget,
 ) -> Option<Clearance<'a>> {
     let state = search.state;
@@ -245,8 +244,8 @@ pub(super) fn least_loss<'a>(
     let mut found = 0;
     let mut best: Option<Choice<'a>> = None;
     for worker in names(claim, budget).filter_map(|name| state.worker(name)) {
-        let servers_at = |best: &Choice<'_>| servers_on(&best.clearance.places[0].worker);
-        if best.as_ref().is_some_and(|best| servers_at(best) < servers_on(&worker.name)) {
+        let order_at = |best: &Choice<'_>| order_of(&best.clearance.places[0].worker);
+        if best.as_ref().is_some_and(|best| order_at(best) < order_of(&worker.name)) {
             break;
         }
 

@@ -24,6 +24,12 @@
 //! - It becomes an ordinary request if the old server is overdue, or if its place is lost: to a
 //!   higher priority, a quarantine, or a worker that is no longer ready.
 //!
+//! # Ranks
+//!
+//! The old server and its successor can each have any number of ranks (`rules/ranks.rs`). All old
+//! ranks are asked to end, and each new one gets a place. The successor does not wait for an old
+//! rank that is out of contact, and does not get its place.
+//!
 //! # Placeholders
 //!
 //! If jobs take each freed GPU at once, `Replace` never finds a free place. The successor can then
@@ -35,12 +41,14 @@
 //!
 //! `tests/scripts/successors` runs these cases.
 
-use std::slice;
 use std::sync::Arc;
+
+use itertools::Itertools as _;
 
 use crate::command::arguments::Succession;
 use crate::command::outcome::Outcome;
 use crate::command::refusal::Refusal;
+use crate::command::validate::check_claims;
 use crate::levels::ROLLOUTS_LEVEL;
 use crate::limits::PLACEHOLDER_TURN_MS;
 use crate::placement::budget::Budget;
@@ -61,14 +69,18 @@ use crate::values::vacancy::Vacancy;
 
 impl Change<'_> {
     pub(crate) fn replace(&mut self, succession: &Succession) -> Result<Outcome, Refusal> {
-        let claims = slice::from_ref(&succession.claim);
-        if let Some(earlier) = self.recognise_retry(claims, succession.options())? {
+        let claims = match self.state.rank_of(&succession.claim) {
+            Some(_) => succession.claim.with_further_ranks(),
+            None => [succession.claim.clone()].into(),
+        };
+        check_claims(&claims, Succession::CONFIRM_WITHIN)?;
+        if let Some(earlier) = self.recognise_retry(&claims, succession.options())? {
             return Ok(earlier);
         }
 
         // The checks of the claim need the table after the stop, so a refusal has to undo that.
         let before = self.state.clone();
-        let result = self.stop_and_reserve(succession);
+        let result = self.stop_and_reserve(succession, &claims);
         if result.is_err() {
             *self.state = before;
             self.events.clear();
@@ -76,8 +88,12 @@ impl Change<'_> {
         result
     }
 
-    fn stop_and_reserve(&mut self, succession: &Succession) -> Result<Outcome, Refusal> {
-        let (claims, options) = (slice::from_ref(&succession.claim), succession.options());
+    fn stop_and_reserve(
+        &mut self,
+        succession: &Succession,
+        claims: &[Arc<Claim>],
+    ) -> Result<Outcome, Refusal> {
+        let mut options = succession.options();
         let mut to = self.grantee(claims, Succession::CONFIRM_WITHIN, options);
         let old = self.allocation_with_token(&succession.name, succession.token)?;
         self.check_may_succeed(&old, claims, &to)?;
@@ -90,11 +106,21 @@ impl Change<'_> {
             self.take_position_of(name, &mut to);
         }
 
-        let old = self.ask_to_stop(&old, StopCause::Requested, &succession.reason);
+        let rank = self.state.rank_of(&old.claim);
+        let ranks = self.state.ranks_of(&old).into_iter().cloned().collect_vec();
+        let mut stop = |held| self.ask_to_stop(held, StopCause::Requested, &succession.reason);
+        let mut leaving = ranks.iter().map(&mut stop).collect_vec();
+        leaving.retain(|held| rank.is_none() || !held.is_out_of_contact());
+        options.extensions.replaced_ranks = rank.map(|rank| rank.nodes);
+
         self.check_request(claims, succession.known, &to)?;
-        let places =
-            self.with_budget(|state, budget| find_place(state, &old, claims, &to, budget))?;
-        if !self.state.excesses_in_exchange_for(&old, &to.owner, claims, to.order_key).is_empty() {
+        let find = |change: &mut Self, _: &[Arc<Vacancy>]| {
+            change.with_budget(|state, budget| find_place(state, &leaving, claims, &to, budget))
+        };
+        // A rollback to more ranks finds the vacancies of the further ones.
+        let places = self.as_seen_by(&to, &claims[1..], find)?;
+        let excesses = self.state.excesses_in_exchange_for(&leaving, &to.owner, claims, to.order_key);
+        if claims.len() == 1 && !excesses.is_empty() {
             self.limit_draining_shares(&to.owner, &succession.claim);
         }
         self.enqueue(claims, options, succession.lease, to)?;
@@ -118,6 +144,7 @@ impl Change<'_> {
         let has_slot = old.claim.slot == claims[0].slot;
         let is_allowed = old.grant.by == to.by
             && old.stop.is_none()
+            && self.state.rank_of(&old.claim).is_none_or(|rank| rank.number == 0)
             && (has_slot || old.claim.slot.is_none() && old.limit.is_none())
             && self.state.has_right_to_restart(old)
             && to.can_continue(self.state, claims, old);
@@ -155,7 +182,7 @@ impl Change<'_> {
         changed: Option<&WorkerName>,
     ) -> bool {
         let fits_in_reservation = |state: &State, budget: &mut _| {
-            QueueSearch::of(state, head).fit_in_reservation(head.places().first()?, budget)
+            QueueSearch::of(state, head).fit_in_reservation(head.places(), budget)
         };
         if self.with_budget(fits_in_reservation).is_some() {
             self.limit_turn(head);
@@ -207,23 +234,25 @@ impl Change<'_> {
 
     /// Grants a successor whose old server has ended, or ends a guarantee that cannot be kept.
     pub(super) fn serve_successor(&mut self, head: &Arc<Request>) {
-        let replaced = self.state.server_replaced_by(head).cloned();
+        let replaced = self.state.replaced_by(head).into_iter().cloned().collect_vec();
         let fit = |state: &State, budget: &mut _| {
-            QueueSearch::of(state, head).fit_in_reservation(&head.places()[0], budget)
+            QueueSearch::of(state, head).fit_in_reservation(head.places(), budget)
         };
 
-        if replaced.is_none()
+        if replaced.is_empty()
             && let Some(places) = self.with_budget(fit)
         {
             return self.grant_kept(head, places);
         }
 
         let will_fit = |state: &State, budget: &mut _| {
-            let mut later = replaced.as_ref().map_or(state.clone(), |old| state.after_end_of(old));
-            later.change_worker(&head.places()[0].worker, |worker| worker.free_closing_ports());
+            let mut later = state.after_end_of(&replaced);
+            for place in head.places() {
+                later.change_worker(&place.worker, |worker| worker.free_closing_ports());
+            }
             fit(&later, budget).is_some()
         };
-        if replaced.as_ref().is_some_and(|old| old.overdue) || !self.with_budget(will_fit) {
+        if replaced.iter().any(|old| old.overdue) || !self.with_budget(will_fit) {
             self.set_status(head, Status::Waiting);
         }
     }
@@ -254,19 +283,22 @@ impl State {
         })
     }
 
-    /// A copy of the table in which the allocation has ended, and has left no vacancy.
-    fn after_end_of(&self, held: &Allocation) -> State {
+    /// A copy of the table in which these allocations have ended, and have left no vacancies.
+    fn after_end_of(&self, ranks: &[Arc<Allocation>]) -> State {
         let mut later = self.clone();
-        later.change_worker(&held.worker, |worker| worker.free(held, None));
-        later.drop_allocation(held.name());
+        for held in ranks {
+            later.change_worker(&held.worker, |worker| worker.free(held, None));
+            later.drop_allocation(held.name());
+        }
         later
     }
 }
 
-/// Finds the place that the claim would get if `old` ended now. It prefers the place of `old`.
+/// Finds the places that the claims would get if the ranks in `old` ended now. It prefers their
+/// places, unless a preferred worker is free.
 fn find_place(
     state: &State,
-    old: &Arc<Allocation>,
+    old: &[Arc<Allocation>],
     claims: &[Arc<Claim>],
     to: &Grantee,
     budget: &mut Budget,
@@ -274,19 +306,23 @@ fn find_place(
     let mut later = state.after_end_of(old);
     later.refresh_free_index();
     let search = to.search(&later, claims);
+    let excesses = state.excesses_in_exchange_for(old, &to.owner, claims, to.order_key);
 
     let now = state.clock.now;
-    let vacancy = Arc::new(Vacancy { ended: old.clone(), since: now, until: now });
-    if state.is_in_service(old)
-        && let Some(places) = search.fit_as_restart(&[vacancy], budget)
+    let in_service = old.iter().filter(|held| state.is_in_service(held)).take(claims.len());
+    let vacate = |held: &Arc<Allocation>| Arc::new(Vacancy { ended: held.clone(), since: now, until: now });
+    let vacancies = in_service.map(vacate).collect_vec();
+    if vacancies.len() == claims.len()
+        && let Some(places) = search.fit_as_restart(&vacancies, budget)
     {
-        return Ok(places);
+        let preferred = excesses.is_empty().then(|| search.fit_better_than(&places, budget));
+        return Ok(preferred.flatten().unwrap_or(places));
     }
 
-    let no_place = || Refusal::NoPlaceForSuccessor { name: old.name().clone() };
-    let excesses = state.excesses_in_exchange_for(old, &to.owner, claims, to.order_key);
+    let name = old.first().map_or_else(|| claims[0].name.clone(), |held| held.claim.server_name());
+    let no_place = || Refusal::NoPlaceForSuccessor { name };
     let Some(excess) = most_lasting(excesses.clone()) else {
-        return search.fit(Some(&old.worker), budget).ok_or_else(no_place);
+        return search.fit(old.first().map(|held| &held.worker), budget).ok_or_else(no_place);
     };
     if let Some(places) = search.fit_on_own_gpus(budget) {
         return Ok(places);

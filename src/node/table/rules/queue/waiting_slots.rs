@@ -54,7 +54,7 @@ impl State {
             return None;
         }
         if request.guarantee().is_some() {
-            return self.server_replaced_by(request);
+            return self.replaced_by(request).first().copied();
         }
         let outgoing = |slot: &InstanceName| self.outgoing(&(request.owner.clone(), slot.clone()));
         request.slots().filter_map(outgoing).find(|old| self.can_continue(request, old))
