@@ -1,14 +1,15 @@
 //! The last phase of some runs: replicas of two schedulers call `Reconcile` while nodes fail.
 //!
 //! Both schedulers call their service `llm`, and a third caller copies the name and the labels of a
-//! server. The counts, versions, claims and budgets change, and some replicas are stale for a
-//! while. Servers crash and hang, workers drain, and jobs wait for their GPUs. The phase checks
-//! that:
+//! server. The counts, versions, claims, budgets and preferred workers change, and some replicas
+//! are stale for a while. In half of the runs, a server has up to four ranks. Ranks crash and hang, workers drain, and
+//! jobs wait for their GPUs. The phase checks that:
 //!
 //! - No plan stops an allocation of another service, or a working server that its service needs.
 //!   The planner's `promises.rs` checks this on the table that each plan has read.
 //! - A server that stops early gets its successor, although jobs arrive meanwhile
 //!   ([`crate::invariants`]).
+//! - The ranks of a server are granted together, and end together ([`crate::invariants`]).
 //! - No replica gets a grant of another version.
 //! - Both services reach their counts and versions once the faults end and the replicas agree.
 
@@ -32,17 +33,41 @@ use crate::nemesis;
 use crate::sim::{Failure, Sim};
 
 const SERVICE: &str = "llm";
-const WORKERS: [&str; 3] = ["rack1", "rack2", "rack3"];
+const WORKERS: [&str; 4] = ["rack1", "rack2", "rack3", "rack4"];
 const GPUS_PER_WORKER: u32 = 2;
-/// With these jobs, which never end, the final servers fill all GPUs.
+/// The number of jobs that never end.
 const JOBS_MAX: usize = 2;
 /// The time for which the other jobs keep or await their GPUs. One arrives during each stop.
 const SHORT_JOB_TTL: Duration = Duration::from_secs(6);
 /// The identity of each replica.
 const REPLICAS: [&str; 4] = ["ann", "ann", "ann", "carl"];
-/// The desired states of all replicas after the faults.
-const FINAL_STATES: [(&str, DesiredState); 2] =
-    [("ann", DesiredState::new(3, 100)), ("carl", DesiredState::new(1, 100))];
+
+/// The part of the phase that depends on whether the run has servers with several ranks.
+struct Fleet {
+    workers: &'static [&'static str],
+    /// The numbers of ranks among which a new version chooses.
+    nodes: &'static [u32],
+    /// The desired states of all replicas after the faults.
+    final_states: [(&'static str, DesiredState); 2],
+}
+
+static FLEETS: [Fleet; 2] = [
+    // The final servers and the jobs fill all GPUs.
+    Fleet {
+        workers: WORKERS.split_at(3).0,
+        nodes: &[1],
+        final_states: [("ann", DesiredState::new(3, 100)), ("carl", DesiredState::new(1, 100))],
+    },
+    // One GPU stays free, so that the last server finds two different workers.
+    Fleet {
+        workers: &WORKERS,
+        nodes: &[1, 2, 2, 3, 4],
+        final_states: [
+            ("ann", DesiredState { nodes: 2, ..DesiredState::new(2, 100) }),
+            ("carl", DesiredState::new(1, 100)),
+        ],
+    },
+];
 
 const ROUNDS: usize = 3;
 /// A new leader stops no server for 20 s. So the faults of a round begin as its steps do.
@@ -77,13 +102,15 @@ struct DesiredState {
     count: u32,
     version: u32,
     gpus: u32,
+    nodes: u32,
+    prefer: Option<&'static str>,
     max_surge: u32,
     max_unavailable: u32,
 }
 
 impl DesiredState {
     const fn new(count: u32, version: u32) -> DesiredState {
-        DesiredState { count, version, gpus: 1, max_surge: 1, max_unavailable: 1 }
+        DesiredState { count, version, gpus: 1, nodes: 1, prefer: None, max_surge: 1, max_unavailable: 1 }
     }
 }
 
@@ -112,11 +139,12 @@ impl Sim {
     pub fn check_services(&mut self) -> Result<(), Failure> {
         // The seed itself would repeat the random numbers of the plan.
         let mut rng = StdRng::seed_from_u64(!self.plan.seed);
+        let fleet = FLEETS.choose(&mut rng).expect("there are fleets");
         self.stop_workers();
         self.records_changes = false;
         let lab = Shared::default();
         lab.borrow_mut().desired = vec![DesiredState::new(2, 1); REPLICAS.len()];
-        self.run_as_operator(register_workers(self.operator()))?;
+        self.run_as_operator(register_workers(self.operator(), fleet))?;
         self.start_replicas_and_servers(&lab);
 
         self.run_until_empty("ann has a server", COMPLETE_WITHIN, |sim| {
@@ -128,9 +156,9 @@ impl Sim {
 
         let disturbances = Rc::new(RefCell::new(Some(StdRng::from_rng(&mut rng))));
         let mut disturber =
-            self.spawn_as_operator(disturb(self.operator(), lab.clone(), disturbances.clone()));
+            self.spawn_as_operator(disturb(self.operator(), fleet, lab.clone(), disturbances.clone()));
         for _ in 0..ROUNDS {
-            change_desired_states(&mut lab.borrow_mut().desired, &mut rng);
+            change_desired_states(fleet, &mut lab.borrow_mut().desired, &mut rng);
             self.run_for(QUIET_FOR)?;
             let faults = nemesis::plan_among(FAULTS, &mut rng, FAULTS_FOR);
             nemesis::inject(self, faults, FAULTS_FOR)?;
@@ -142,7 +170,7 @@ impl Sim {
         while disturber.take().is_none() {
             self.step()?;
         }
-        self.wait_for_final_states(&lab)
+        self.wait_for_final_states(fleet, &lab)
     }
 
     fn start_replicas_and_servers(&mut self, lab: &Shared) {
@@ -175,17 +203,17 @@ impl Sim {
         });
     }
 
-    fn wait_for_final_states(&mut self, lab: &Shared) -> Result<(), Failure> {
-        let final_state = |identity| FINAL_STATES.iter().find(|(name, _)| *name == identity);
+    fn wait_for_final_states(&mut self, fleet: &Fleet, lab: &Shared) -> Result<(), Failure> {
+        let final_state = |identity| fleet.final_states.iter().find(|(name, _)| *name == identity);
         lab.borrow_mut().desired =
             REPLICAS.iter().filter_map(|name| Some(final_state(*name)?.1)).collect();
 
         let began = self.now();
         self.run_until_empty("the services are complete", COMPLETE_WITHIN, |sim| {
             sim.start_what_is_down();
-            let is_complete = FINAL_STATES.iter().all(|(identity, state)| {
+            let is_complete = fleet.final_states.iter().all(|(identity, state)| {
                 let all: Vec<_> = servers_of(sim.reference(), identity).collect();
-                all.len() == state.count as usize && all.iter().all(|held| serves(held, *state))
+                all.len() == (state.count * state.nodes) as usize && all.iter().all(|held| serves(held, *state))
             });
             Ok(Vec::from_iter((!is_complete).then(|| lab.borrow().describe())))
         })?;
@@ -214,18 +242,22 @@ fn serves(held: &Allocation, state: DesiredState) -> bool {
 }
 
 /// Gives the replicas of each identity a new count and version. Some of ann's stay stale.
-fn change_desired_states(desired: &mut [DesiredState], rng: &mut StdRng) {
+fn change_desired_states(fleet: &Fleet, desired: &mut [DesiredState], rng: &mut StdRng) {
     let version = desired.iter().map(|state| state.version).max().unwrap_or(0) + 1;
     let count = rng.random_range(1..=4);
     let budgets = [(1, 1), (0, 1), (0, 2), (2, 1)];
     let (max_surge, max_unavailable) = *budgets.choose(rng).expect("there are budgets");
+    let mut any_nodes = || *fleet.nodes.choose(rng).expect("there are sizes");
+    let (nodes, nodes_of_carl) = (any_nodes(), any_nodes());
+    let prefer = fleet.workers.choose(rng).copied().filter(|_| rng.random());
+
     for (state, identity) in desired.iter_mut().zip(REPLICAS) {
         if identity == "carl" {
             let gpus = rng.random_range(1..=GPUS_PER_WORKER);
-            *state = DesiredState { gpus, max_surge: 0, ..DesiredState::new(1, version) };
+            *state = DesiredState { gpus, nodes: nodes_of_carl, max_surge: 0, ..DesiredState::new(1, version) };
         } else if rng.random_ratio(5, 6) {
             *state =
-                DesiredState { max_surge, max_unavailable, ..DesiredState::new(count, version) };
+                DesiredState { nodes, prefer, max_surge, max_unavailable, ..DesiredState::new(count, version) };
         }
     }
 }
@@ -250,13 +282,13 @@ async fn until_answered<T>(mut call: impl AsyncFnMut() -> Result<T, ClientError>
 async fn replica(client: Client, lab: Shared, number: usize) -> String {
     loop {
         sleep(CALL_INTERVAL).await;
-        let DesiredState { count, version, gpus, max_surge, max_unavailable } =
+        let DesiredState { count, version, gpus, nodes, prefer, max_surge, max_unavailable } =
             lab.borrow().desired[number];
         let request = v1::ReconcileRequest {
             service: SERVICE.into(),
             count,
             version: version.to_string(),
-            claim: Some(gpu_claim(Claim::for_service(), gpus).into()),
+            claim: Some(gpu_claim(Claim::for_service(), gpus).nodes(nodes).prefer(prefer).into()),
             min_ready_ms: MIN_READY_MS,
             max_surge: Some(max_surge),
             max_unavailable: Some(max_unavailable),
@@ -286,12 +318,22 @@ async fn launch_servers(client: Client, lab: Shared) -> String {
     unreachable!("the phase ends first")
 }
 
-/// Imitates `portwarden run --grant`.
+/// Imitates `portwarden run --grant`. The ranks of a server do not wait for each other here, so
+/// they start and end in any order.
 async fn run(client: Client, lab: Shared, grant: v1::Allocation, pid: u32) -> Option<()> {
     let lease = until_answered(async || client.lease_grant(LEASE_TTL).await).await?.lease?.id;
     let runner =
         v1::Runner { process: Some(v1::Process { pid, start_ticks: 1 }), ..Default::default() };
-    let held = until_answered(async || client.collect(&grant, lease, runner.clone()).await).await?;
+    let as_rank = grant.rank.is_some();
+    let collect = v1::CollectRequest {
+        name: grant.name,
+        token: grant.token,
+        lease,
+        runner: Some(runner),
+        as_rank,
+        ports_final: as_rank,
+    };
+    let held = until_answered(async || client.collect_with(collect.clone()).await).await?;
     let (name, token) = (held.name.as_str(), held.token);
 
     sleep(LOAD_TIME).await;
@@ -329,8 +371,8 @@ async fn run(client: Client, lab: Shared, grant: v1::Allocation, pid: u32) -> Op
 
 // The operator and the other users.
 
-async fn register_workers(client: Client) {
-    for (number, name) in WORKERS.into_iter().enumerate() {
+async fn register_workers(client: Client, fleet: &Fleet) {
+    for (number, &name) in fleet.workers.iter().enumerate() {
         let gpu = |index| v1::GpuSpec { index, memory_bytes: 24 << 30, ..Default::default() };
         let spec = v1::WorkerSpec {
             address: format!("10.9.0.{number}"),
@@ -359,7 +401,7 @@ async fn allocate(client: Client, claim: v1::Claim) {
 }
 
 /// Disturbs the services until the generator is taken away, and then ends all drains.
-async fn disturb(client: Client, lab: Shared, rng: Rc<RefCell<Option<StdRng>>>) {
+async fn disturb(client: Client, fleet: &Fleet, lab: Shared, rng: Rc<RefCell<Option<StdRng>>>) {
     let set_phase = async |worker, phase| {
         until_answered(async || client.worker_set_phase(worker, phase).await).await;
     };
@@ -368,7 +410,7 @@ async fn disturb(client: Client, lab: Shared, rng: Rc<RefCell<Option<StdRng>>>) 
     loop {
         sleep(Duration::from_secs(6)).await;
         let Some(mut rng) = rng.borrow_mut().as_mut().map(StdRng::from_rng) else { break };
-        let worker = *WORKERS.choose(&mut rng).expect("there are workers");
+        let worker = *fleet.workers.choose(&mut rng).expect("there are workers");
         match rng.random_range(0..8) {
             0 => set_phase(worker, v1::WorkerPhase::Draining).await,
             1 => set_phase(worker, v1::WorkerPhase::Ready).await,
@@ -388,7 +430,7 @@ async fn disturb(client: Client, lab: Shared, rng: Rc<RefCell<Option<StdRng>>>) 
         }
     }
 
-    for worker in WORKERS {
+    for &worker in fleet.workers {
         set_phase(worker, v1::WorkerPhase::Ready).await;
     }
 }

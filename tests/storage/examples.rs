@@ -8,7 +8,7 @@ use portwarden_storage::write_snapshot;
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
     Actor, CertificateRecord, Claim, Command, GpuFilter, GpuLinks, Holder, Leader, LeaseId, Link,
-    Millis, Policy, Quota, RECONCILED_LABEL, ROLLOUTS_LEVEL, RequestOptions, Revision,
+    Millis, Policy, Quota, RANKS_LEVEL, RECONCILED_LABEL, ROLLOUTS_LEVEL, RequestOptions, Revision,
     SERVICES_LEVEL, Sizing, State, Status, Token, WorkerPatch, WorkerPhase, WorkerSpec,
 };
 
@@ -91,7 +91,16 @@ fn other_commands() -> Vec<Command> {
         make::succeed("web.a", Token(7), server("web.b", "w"), LeaseId(8), -1),
         make::set_team("@t", &[]).guarded(portwarden_table::Guard { call: 7, seen: 8 }),
         Command::ConfirmCredentials { names: Some(vec!["a".into()]) },
+        make::collect_rank("a", Token(7), LeaseId(8), true),
+        placeholder_with_preference(),
     ]
+}
+
+fn placeholder_with_preference() -> Command {
+    let mut claim = server("web.next", "w");
+    claim.extensions.prefer = Some([make::worker("v"), make::worker("w")].into());
+    claim.extensions.replaces = Some(make::instance("web.a"));
+    make::allocate(&[claim])
 }
 
 fn adoption_of_loading_server() -> Command {
@@ -186,6 +195,7 @@ pub fn tables() -> Vec<(&'static str, State)> {
         ("table-waiting-slot", with_waiting_slot()),
         ("table-successors", with_successors()),
         ("table-fallback", with_fallback()),
+        ("table-ranks", with_ranks()),
     ]
 }
 
@@ -239,6 +249,26 @@ fn with_fallback() -> State {
         make::allocate(&version("web.b", 1)),
     ]);
     assert!(state.allocation(&make::instance("web.b")).unwrap().fallback().is_some());
+    state
+}
+
+/// Rank 0 of a server has final ports, and a successor has a guarantee for both ranks.
+fn with_ranks() -> State {
+    let first = |name| {
+        let claim = server(name, "v").select("", Policy::Spread);
+        make::with_ranks(Claim { holder: Holder::Handover, ..claim }, 2)
+    };
+    let state = state_after_rise(&[
+        Command::SetFeatureLevel { level: RANKS_LEVEL },
+        make::register("v", make::spec(&[], &[24])),
+        make::register("w", make::spec(&[], &[24])),
+        make::grant_lease(10_000),
+        make::allocate(&make::ranks(first("llm.a"))),
+        make::collect_rank("llm.a", Token(6), LeaseId(5), true),
+        make::collect_rank("llm.rank1.a", Token(6), LeaseId(5), false),
+        make::succeed("llm.a", Token(6), first("llm.b"), LeaseId(5), 0),
+    ]);
+    assert_eq!(state.requests().next().unwrap().extensions.replaced_ranks, Some(2));
     state
 }
 

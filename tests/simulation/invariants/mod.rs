@@ -19,6 +19,7 @@
 //! | only idle holders are stopped as idle, after a warning | [`idleness`] | decision 31 |
 //! | a replaced instance stays until its replacement is ready | [`slots`] | decision 37 |
 //! | a server that stops early gets its successor | [`successors`] | decision 60 |
+//! | the ranks of a server start and end together | [`ranks`] | decision 61 |
 //!
 //! "Raft" is Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", USENIX
 //! ATC 2014. The leader id of openraft is (term, node), so two leaders of one term differ by their
@@ -34,6 +35,7 @@ mod logs;
 mod members;
 mod monotonic;
 mod queue;
+mod ranks;
 mod slots;
 mod successors;
 mod tables;

@@ -47,6 +47,7 @@ pub fn check(
         let Some(old) = earlier.first() else { continue };
         let stays = after.allocation(old.name()).is_some_and(|old| old.marks().stop.is_none());
         let serves = new.is_confirmed()
+            && new.claim.rank().is_none_or(|rank| rank.number == 0)
             && new.marks().unhealthy.is_none()
             && new.marks().draining.is_none()
             && new.marks().stop.is_none();

@@ -17,7 +17,7 @@ use portwarden_table::{self as table, Command, State, check_invariants};
 
 use super::commits::Commits;
 use super::ends::Ends;
-use super::{NodeView, Violation, idleness, queue, slots, successors};
+use super::{NodeView, Violation, idleness, queue, ranks, slots, successors};
 use crate::entropy::simulated_now;
 
 /// Number of earlier reference tables. The check skips nodes that are further behind.
@@ -93,6 +93,7 @@ impl Reference {
         successors::check(&mut self.successors, command, &events, &self.state)?;
         queue::check_step(&before, command, &events, &self.state)?;
         slots::check(&before, command, &events, &self.state)?;
+        ranks::check(&events, &self.state)?;
         if !events.is_empty() {
             let caller = origin.caller.as_ref().map_or("", |caller| &caller.name);
             let events = inspect::watch_events(&events, caller, &self.state);

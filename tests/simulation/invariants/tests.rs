@@ -13,11 +13,11 @@ use portwarden_storage::codec::{self, Ballot, Member, MembershipRecord, Payload}
 use portwarden_storage::{DataDir, LogRecord, SimulatedDisk};
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
-    Claim, Event, LeaseId, Millis, RequestOptions, Revision, State, WorkerSpec, apply,
+    Claim, Event, LeaseId, Millis, Policy, RequestOptions, Revision, State, WorkerSpec, apply,
 };
 
 use super::ends::Ends;
-use super::{Invariants, NodeView, Violation, idleness, queue, slots, successors, tables};
+use super::{Invariants, NodeView, Violation, idleness, queue, ranks, slots, successors, tables};
 use crate::notebooks;
 
 /// Runs all cases, and fails if a line in this directory creates a violation that no case causes.
@@ -33,6 +33,7 @@ pub fn each_invariant_can_fail() {
     violate_rules(&mut cases);
     violate_slots(&mut cases);
     violate_successors(&mut cases);
+    violate_ranks(&mut cases);
 
     assert_eq!(cases.failed_checks, checks_in_source(), "each check needs a case in {}", file!());
 }
@@ -252,6 +253,24 @@ fn violate_slots(cases: &mut Cases) {
     cases.expect("is in contact", slots::check(&in_contact, &grant, &granted, &loading));
     cases.expect("is stopped before", slots::check(&lost, &grant, &granted, &replaced));
     cases.expect("stays although", slots::check(&loading, &confirm, &confirmed, &loading));
+}
+
+/// The events are checked against a table from before them.
+fn violate_ranks(cases: &mut Cases) {
+    let mut state = State::default();
+    for worker in ["v", "w"] {
+        apply(&mut state, &make::ORIGIN, &make::register(worker, make::spec(&[], &[24])));
+    }
+    let first = make::claim("s.a", "any").select("", Policy::Spread).gpus_alone(1);
+    let grant = make::allocate(&make::ranks(make::with_ranks(first, 2)));
+
+    let empty = state.clone();
+    let (_, granted) = apply(&mut state, &make::ORIGIN, &grant);
+    cases.expect("without all others", ranks::check(&granted, &empty));
+
+    let release = make::release("s.a", state.allocation(&make::instance("s.a")).unwrap().token);
+    let (_, released) = apply(&mut state.clone(), &make::ORIGIN, &release);
+    cases.expect("runs on without", ranks::check(&released, &state));
 }
 
 /// The table lacks the successor's request when the old server ends.

@@ -9,14 +9,15 @@ use portwarden_identity::{CertificateId, Principal, Role, Scope};
 use portwarden_planner::Checks;
 use portwarden_proto::{methods, v1};
 use portwarden_server::{LocalCalls as _, Sender};
-use portwarden_table::{Quota, Token, make};
+use portwarden_table::{Command, FEATURE_LEVEL_MIN, Quota, RANKS_LEVEL, Token, make};
 use prost::Message as _;
 use tokio::time::Instant;
 use tonic_types::StatusExt as _;
 
+use super::convert;
 use super::method::Method as _;
 use super::reconcile::Reconcile;
-use crate::testing::{TestNode, count};
+use crate::testing::{TestNode, claim, count};
 
 pub(super) fn request(service: &str, servers: u32) -> v1::ReconcileRequest {
     v1::ReconcileRequest {
@@ -26,6 +27,19 @@ pub(super) fn request(service: &str, servers: u32) -> v1::ReconcileRequest {
         claim: Some(v1::Claim { ports: vec![count(1)], ..Default::default() }),
         ..Default::default()
     }
+}
+
+/// A request for one server with this many ranks.
+pub(super) fn with_nodes(nodes: u32) -> v1::ReconcileRequest {
+    make::with(request("llm", 1), |all| all.claim.as_mut().unwrap().nodes = nodes)
+}
+
+fn preferring(worker: &str) -> v1::ReconcileRequest {
+    make::with(request("llm", 1), |all| all.claim.as_mut().unwrap().prefer = vec![worker.into()])
+}
+
+pub(super) fn second_worker() -> Command {
+    make::register("x", make::spec(&[("service", 41_000, 41_063)], &[]))
 }
 
 pub(super) fn scheduler(name: &str, names: &str) -> Arc<Principal> {
@@ -67,7 +81,10 @@ fn missing_or_unusable_field_is_named() {
         assert_eq!(refused_field(make::with(request("llm", 1), change)), field);
     }
 
-    let in_claim: [(&str, Change<v1::Claim>); 13] = [
+    let in_claim: [(&str, Change<v1::Claim>); 16] = [
+        ("nodes", |claim| claim.nodes = 33),
+        ("prefer", |claim| claim.prefer = vec!["w".into(); 257]),
+        ("prefer[1]", |claim| claim.prefer = vec!["w".into(), "a b".into()]),
         ("name", |claim| claim.name = "a".into()),
         ("uid", |claim| claim.uid = "a".into()),
         ("slot", |claim| claim.slot = "a".into()),
@@ -144,7 +161,7 @@ async fn claim_waits_within_the_quota_of_its_caller() {
 #[tokio::test]
 async fn released_grant_is_a_failed_start_on_its_worker() {
     let node = TestNode::start().await;
-    node.apply(make::register("x", make::spec(&[("service", 41_000, 41_063)], &[]))).await;
+    node.apply(second_worker()).await;
     let first = call(&node, "ann", request("llm", 1)).await.to_start.remove(0);
     node.apply(make::release(&first.name, Token(first.token))).await;
 
@@ -152,6 +169,39 @@ async fn released_grant_is_a_failed_start_on_its_worker() {
     assert_ne!(response.to_start[0].worker, first.worker);
     let failed = response.progress.unwrap().obstacles.remove(0);
     assert_eq!((failed.kind(), failed.worker), (v1::obstacle::Kind::StartFailed, first.worker));
+}
+
+#[tokio::test]
+async fn failed_start_is_blamed_on_the_rank_that_has_ended_first() {
+    let node = TestNode::start().await;
+    node.apply(second_worker()).await;
+    let [_, further] = call(&node, "ann", with_nodes(2)).await.to_start.try_into().unwrap();
+    node.apply(make::release(&further.name, Token(further.token))).await;
+
+    let failed = call(&node, "ann", with_nodes(2)).await.progress.unwrap().obstacles.remove(0);
+    assert_eq!(failed.kind(), v1::obstacle::Kind::StartFailed);
+    assert_eq!((failed.name, failed.worker), (further.name, further.worker));
+}
+
+#[tokio::test]
+async fn server_starts_on_its_preferred_worker() {
+    for worker in ["w", "x"] {
+        let node = TestNode::start().await;
+        node.apply(second_worker()).await;
+        assert_eq!(call(&node, "ann", preferring(worker)).await.to_start[0].worker, worker);
+    }
+}
+
+#[test]
+fn ranks_and_preferences_need_their_feature_level_and_a_service() {
+    assert_eq!(Reconcile::parse(&with_nodes(1)).unwrap().feature_level(), FEATURE_LEVEL_MIN);
+
+    for request in [with_nodes(2), preferring("w")] {
+        let v1::Claim { nodes, prefer, .. } = request.claim.clone().unwrap();
+        assert!(convert::claims(&[v1::Claim { nodes, prefer, ..claim("b") }]).is_err());
+
+        assert_eq!(Reconcile::feature_level(&Reconcile::parse(&request).unwrap()), RANKS_LEVEL);
+    }
 }
 
 #[tokio::test(start_paused = true)]

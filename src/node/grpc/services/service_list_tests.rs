@@ -8,13 +8,14 @@ use portwarden_identity::{Principal, Role, Scope};
 use portwarden_planner::ABANDON_TIMEOUT;
 use portwarden_proto::methods::{self, Method};
 use portwarden_proto::v1;
+use portwarden_proto::v1::allocation::Discovery;
 use portwarden_proto::v1::service::State;
 use portwarden_server::LocalCalls as _;
 use portwarden_table::{Command, Leader, Token, make};
 use prost::Message;
 use tokio::time::{Instant, advance};
 
-use super::reconcile_tests::{call, request, scheduler};
+use super::reconcile_tests::{call, request, scheduler, second_worker, with_nodes};
 use super::service_metrics::ServiceMetrics;
 use super::service_turns::SERVICES_PER_IDENTITY_MAX;
 use crate::testing::{TestNode, claim};
@@ -58,6 +59,54 @@ fn on(worker: &str, service: &str) -> v1::ReconcileRequest {
     let mut request = request(service, 1);
     request.claim.as_mut().unwrap().placement = Some(v1::claim::Placement::Worker(worker.into()));
     request
+}
+
+/// Collects and confirms a rank, as its `run` does.
+async fn start_rank(node: &TestNode, grant: &v1::Allocation) -> v1::Allocation {
+    let (caller, name, token) = (scheduler("ann", ""), grant.name.clone(), grant.token);
+    let lease = v1::GrantRequest { ttl_ms: 3_600_000 };
+    let lease = send(node, caller.clone(), methods::LEASE_GRANT, lease).await.lease.unwrap().id;
+    let process = Some(v1::Process { pid: 7, start_ticks: 1 });
+    let runner = Some(v1::Runner { process, ..Default::default() });
+
+    for ports_final in [false, true] {
+        let (name, runner) = (name.clone(), runner.clone());
+        let collect = v1::CollectRequest { name, token, lease, runner, as_rank: true, ports_final };
+        let held = send(node, caller.clone(), methods::COLLECT, collect).await.allocation.unwrap();
+        assert_eq!(held.rank.unwrap().ports_final, ports_final);
+    }
+    let confirm = v1::ConfirmRequest { name, token, ..Default::default() };
+    send(node, caller, methods::CONFIRM, confirm).await.allocation.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_with_ranks_counts_once_and_only_its_first_rank_is_discovered() {
+    let node = TestNode::start().await;
+    node.apply(second_worker()).await;
+    let [first, further] = call(&node, "ann", with_nodes(2)).await.to_start.try_into().unwrap();
+    assert_eq!(first.rank.as_ref().unwrap().name_of(1), further.name);
+    assert_eq!(first.ports.iter().map(|port| &port.name).collect_vec(), ["", "master"]);
+    assert_eq!(further.ports.len(), 1);
+
+    assert_eq!(start_rank(&node, &first).await.discovery(), Discovery::Listed);
+    assert_eq!(list(&node, "").await[0].ready, 0);
+    assert_eq!(start_rank(&node, &further).await.discovery(), Discovery::Hidden);
+    let [service] = list(&node, "llm").await.try_into().unwrap();
+    assert_eq!((service.ready, service.nodes, service.active_ranks), (1, Some(2), 2));
+    assert_eq!((service.servers.len(), service.workers), (2, 2));
+
+    let text = ServiceMetrics::new(node.services.clone()).render();
+    for (name, value) in [("ready_servers", 1), ("nodes", 2), ("active_ranks", 2)] {
+        let series = format!("portwarden_service_{name}{{service=\"llm\",caller=\"ann\"}}");
+        assert!(text.contains(&format!("{series} {value}\n")), "{text}");
+    }
+
+    // Rank 0 fails its checks and exits only because of the other one.
+    node.apply(make::release_exited(&further.name, Token(further.token), 137)).await;
+    node.apply(make::set_health(&first.name, Token(first.token), Some("timeout"))).await;
+    node.apply(make::release_exited(&first.name, Token(first.token), 1)).await;
+    let [service] = list(&node, "").await.try_into().unwrap();
+    assert_eq!((service.restarts, service.last_failure.unwrap().name), (1, further.name));
 }
 
 #[tokio::test(start_paused = true)]

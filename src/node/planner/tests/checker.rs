@@ -7,6 +7,7 @@
 //! - The replacement of each early stop starts, apart from the exceptions in `stop_checker.rs`.
 //! - A starting server does not stop for a claim that would fit nowhere.
 //! - No grant takes a service beyond `max_surge`.
+//! - A server gets all its ranks at once, on different workers. None runs on after another's end.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use portwarden_table::{
 };
 
 use super::program::Program;
-use super::world::version_of;
+use super::world::{is_first, version_of};
 use crate::stop_checker::{StopChecker, StopOutcome};
 use crate::{Call, Service};
 
@@ -70,11 +71,11 @@ impl Checker {
         history.failed_starts.retain(|failed| service.has_version(&failed.claim) && !has_worked);
     }
 
-    /// Records a server that has exited without a request.
-    pub fn on_crash(&mut self, program: &Program, leader_since: u64) {
+    /// Records a rank that has exited without a request. `program` is that of rank 0.
+    pub fn on_crash(&mut self, program: &Program, failed: &Arc<Allocation>, leader_since: u64) {
         let Some(history) = self.history_of(&program.held) else { return };
         if program.started > leader_since && !program.has_passed_for(history.calls[0].min_ready) {
-            history.failed_starts.push(program.held.clone());
+            history.failed_starts.push(failed.clone());
         }
     }
 
@@ -136,15 +137,37 @@ impl Checker {
 
         for event in events {
             match event {
-                Event::Allocated(new) => self.check_surge(new, facts),
-                Event::Released { allocation, .. } => self.check_collected(allocation),
+                Event::Allocated(new) => {
+                    self.check_ranks_of_grant(new, facts);
+                    self.check_surge(new, facts);
+                }
+                Event::Released { allocation, .. } => {
+                    self.check_ranks_end(allocation, facts);
+                    self.check_collected(allocation);
+                }
                 _ => {}
             }
         }
     }
 
+    fn check_ranks_of_grant(&mut self, new: &Allocation, facts: Facts<'_>) {
+        let ranks = facts.state.ranks_of(new);
+        let workers = ranks.iter().map(|held| &held.worker).unique().count();
+        if new.claim.adopt.is_none() && workers != new.claim.nodes() as usize {
+            self.violations.push(format!("{} is granted with {workers} workers", new.name()));
+        }
+    }
+
+    fn check_ranks_end(&mut self, ended: &Allocation, facts: Facts<'_>) {
+        let mut ranks = facts.state.ranks_of(ended).into_iter();
+        if let Some(held) = ranks.find(|held| held.marks().stop.is_none()) {
+            self.violations.push(format!("{} runs on without {}", held.name(), ended.name()));
+        }
+    }
+
     fn check_collected(&mut self, ended: &Allocation) {
-        let was_awaited = self.awaited.extract_if(.., |new| new.name() == ended.name()).count() > 0;
+        let server = ended.claim.server_name();
+        let was_awaited = self.awaited.extract_if(.., |new| *new.name() == server).count() > 0;
         let has_expired = ended.is_uncollected() && ended.marks().stop.is_none();
         if was_awaited && has_expired && self.history_of(ended).is_some_and(|h| !h.may_miss_grants)
         {
@@ -195,7 +218,7 @@ impl<'a> Facts<'a> {
     fn servers_of(self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<Allocation>> {
         self.state
             .allocations_named(prefix, None)
-            .filter(|held| held.runner().is_some() || held.is_uncollected())
+            .filter(|held| is_first(held) && (held.runner().is_some() || held.is_uncollected()))
     }
 
     fn filled_slots(self, prefix: &'a str) -> usize {
@@ -211,27 +234,32 @@ impl<'a> Facts<'a> {
         self.programs.values().filter(|program| is_of(call.prefix(), &program.held))
     }
 
-    /// Whether a starting server that the service needs stops, although no worker has enough GPUs
+    /// Whether a starting server that the service needs stops, although too few workers have the GPUs
     /// for the caller's claim beside the lasting allocations of others.
     fn stops_start_in_vain(self, call: &Call, name: &InstanceName) -> bool {
         let (Some(held), Some(own)) = (self.state.allocation(name), &call.service.template) else {
             return false;
         };
-        let is_needed_start = self.programs.contains_key(name)
+        let ranks = self.state.ranks_of(held);
+        let can_stay = |rank: &&Arc<Allocation>| {
+            self.programs.contains_key(rank.name())
+                && !rank.is_out_of_contact()
+                && self.state.worker(&rank.worker).unwrap().phase_before != WorkerPhase::Draining
+        };
+        let is_needed_start = ranks.iter().all(can_stay)
             && held.status() == AllocationStatus::Starting
-            && self.filled_slots(call.prefix()) <= call.service.count
-            && self.state.worker(&held.worker).unwrap().phase_before != WorkerPhase::Draining;
+            && self.filled_slots(call.prefix()) <= call.service.count;
 
         let wanted = &own.claim.gpus.as_ref().unwrap().which;
         let is_whole = matches!(wanted, GpuChoice::Count(_, GpuShare::Exclusive));
         let is_in_the_way = |holder: &InstanceName| {
-            is_whole && holder != name && !self.state.allocation(holder).unwrap().grant.preemptible
+            is_whole && ranks.iter().all(|rank| rank.name() != holder) && !self.state.allocation(holder).unwrap().grant.preemptible
         };
         let has_room = |worker: &Arc<Worker>| {
             let free = worker.gpus.iter().filter(|gpu| !gpu.holders().any(|h| is_in_the_way(h.0)));
             free.count() >= wanted.count()
         };
-        is_needed_start && !self.state.workers_after(None).any(has_room)
+        is_needed_start && self.state.workers_after(None).filter(|on| has_room(on)).count() < own.nodes as usize
     }
 
     /// Whether the server gets requests, and responds to them.
@@ -240,7 +268,8 @@ impl<'a> Facts<'a> {
         let is_listed = held.marks().stop.is_none()
             && held.marks().draining.is_none()
             && held.lease().is_some();
-        program.serves() && is_listed && held.marks().unhealthy.is_none()
+        let runs = |rank: &&Arc<Allocation>| rank.is_confirmed() && rank.marks().unhealthy.is_none();
+        program.serves() && is_listed && self.state.ranks_of(held).iter().all(runs)
     }
 
     /// Whether the service can rely on this server after the stop of another one. A server of the

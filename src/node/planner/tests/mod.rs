@@ -8,6 +8,7 @@ mod health;
 mod program;
 mod quota_checker;
 mod random;
+mod random_ranks;
 mod random_situations;
 mod requests;
 mod scripts;

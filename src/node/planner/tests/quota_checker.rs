@@ -75,10 +75,11 @@ fn is_kept_out(state: &State, request: &Request) -> bool {
 
     let is_other_server = |held: &Allocation| {
         held.claim.labels.contains_key(RECONCILED_LABEL)
-            && held.claim.slot != claim.slot
+            && request.claims.iter().all(|rank| rank.slot != held.claim.slot)
             && !held.is_out_of_contact()
     };
-    let needed = gpus_of(state, &request.owner, is_other_server) as u64 + u64::from(*wanted);
+    let wanted = u64::from(*wanted) * request.claims.len() as u64;
+    let needed = gpus_of(state, &request.owner, is_other_server) as u64 + wanted;
     let has_no_place = request.guarantee().is_none() && !request.is_placeholder();
     has_no_place && state.quota_of(&request.owner).gpus.is_some_and(|quota| needed > quota)
 }

@@ -1,6 +1,9 @@
 //! Runs competing services and jobs through random changes and faults, under the eyes of the
 //! checker. Afterwards a working version must replace all servers, also beside a bad GPU, a stream
 //! of jobs, or an exact quota. ann has three services under one quota.
+//!
+//! One test has only servers on one machine. In the other, they have up to four ranks, and prefer
+//! some workers. With `PORTWARDEN_CHECK_TABLE=1`, both also check the promises of the table.
 
 use std::time::Duration;
 
@@ -13,7 +16,17 @@ use super::program::Fault;
 use super::world::{self, Job, World};
 use crate::Service;
 
-const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
+/// The workers of a run, and the numbers of ranks among which its services choose.
+#[derive(Clone, Copy)]
+struct Fleet {
+    workers: &'static [&'static str],
+    nodes: &'static [u32],
+}
+
+const WITHOUT_RANKS: Fleet = Fleet { workers: &["w1", "w2", "w3"], nodes: &[1] };
+const WITH_RANKS: Fleet =
+    Fleet { workers: &["w1", "w2", "w3", "w4", "w5"], nodes: &[1, 2, 2, 2, 2, 3, 4] };
+
 const VERSIONS: [&str; 3] = ["v1", "v2", "v3"];
 /// Each replica with its caller and its service. Two callers use the same name for their services.
 const REPLICAS: [(&str, &str, &str); 5] = [
@@ -53,7 +66,31 @@ const COMPLETE_WITHIN_S: u64 = 3600;
 
 #[test]
 fn services_keep_their_servers_and_converge_under_random_faults() {
-    for_each_seed(run);
+    for_each_seed(|rng| run(WITHOUT_RANKS, rng));
+}
+
+#[test]
+fn services_with_ranks_keep_their_servers_and_converge_under_random_faults() {
+    for_each_seed(|rng| run(WITH_RANKS, rng));
+}
+
+impl Fleet {
+    fn any_nodes(self, rng: &mut StdRng) -> u32 {
+        if let [nodes] = self.nodes { *nodes } else { *self.nodes.choose(rng).unwrap() }
+    }
+
+    /// A service of any size.
+    fn any_service(self, name: &str, count: Option<u32>, version: &str, rng: &mut StdRng) -> Service {
+        let (gpus, gib) = *SIZES.choose(rng).unwrap();
+        let count = count.unwrap_or_else(|| rng.random_range(0..5));
+        let mut claim = world::claim(gpus, gib);
+        if self.nodes.len() > 1 {
+            let preferred = rng.random_range(0..3);
+            let workers: Vec<_> = self.workers.sample(rng, preferred).copied().collect();
+            claim = world::preferring(claim, &workers);
+        }
+        world::service(name, count, version, claim, 0).with_nodes(self.any_nodes(rng)).unwrap()
+    }
 }
 
 pub fn for_each_seed(run: impl Fn(&mut StdRng)) {
@@ -67,15 +104,16 @@ pub fn for_each_seed(run: impl Fn(&mut StdRng)) {
     }
 }
 
-fn run(rng: &mut StdRng) {
+fn run(fleet: Fleet, rng: &mut StdRng) {
     let mut world = World::default();
-    for worker in WORKERS {
+    world.checks_table = std::env::var_os("PORTWARDEN_CHECK_TABLE").is_some();
+    for worker in fleet.workers {
         world.add_worker(worker, rng.random_range(1..=4), 24);
     }
     let min_ready = Duration::from_secs(*[5, 20, 60].choose(rng).unwrap());
 
     for _ in 0..30 {
-        disturb(&mut world, min_ready, rng);
+        disturb(&mut world, fleet, min_ready, rng);
         let pause =
             if rng.random_ratio(1, 200) { 2 * 3600 } else { *[1, 10, 90].choose(rng).unwrap() };
         for _ in 0..pause {
@@ -87,11 +125,13 @@ fn run(rng: &mut StdRng) {
         check_invariants(&world.state).unwrap();
     }
 
-    heal(&mut world, min_ready, rng);
+    let nodes = fleet.any_nodes(rng);
+    heal(&mut world, nodes);
+    set_all_replicas(&mut world, "healed", nodes, min_ready, rng);
     wait_until_complete(&mut world);
 
     restrict(&mut world, rng);
-    set_all_replicas(&mut world, "last", min_ready, rng);
+    set_all_replicas(&mut world, "last", nodes, min_ready, rng);
     wait_until_complete(&mut world);
 }
 
@@ -121,8 +161,8 @@ pub fn with_any_budget(service: Service, min_ready: Duration, rng: &mut StdRng) 
     Service { min_ready, ..service }.with_budget(Some(max_surge), Some(max_unavailable)).unwrap()
 }
 
-fn disturb(world: &mut World, min_ready: Duration, rng: &mut StdRng) {
-    let (worker, version) = (*WORKERS.choose(rng).unwrap(), *VERSIONS.choose(rng).unwrap());
+fn disturb(world: &mut World, fleet: Fleet, min_ready: Duration, rng: &mut StdRng) {
+    let (worker, version) = (*fleet.workers.choose(rng).unwrap(), *VERSIONS.choose(rng).unwrap());
     let (replica, caller, name) = *REPLICAS.choose(rng).unwrap();
     let is_reachable = |name: &_| {
         world.state.allocation(name).is_some_and(|held| !world.cut_off.contains(&held.worker))
@@ -131,9 +171,7 @@ fn disturb(world: &mut World, min_ready: Duration, rng: &mut StdRng) {
 
     match (rng.random_range(0..30), server) {
         (0..9, _) => {
-            let (gpus, gib) = *SIZES.choose(rng).unwrap();
-            let count = rng.random_range(0..5);
-            let service = world::service(name, count, version, world::claim(gpus, gib), 0);
+            let service = fleet.any_service(name, None, version, rng);
             let service = with_any_budget(service, min_ready, rng);
             if rng.random_ratio(3, 4) {
                 world.remove_replica(if replica == "a" { "b" } else { "a" });
@@ -167,13 +205,13 @@ fn disturb(world: &mut World, min_ready: Duration, rng: &mut StdRng) {
         (22, Some(server)) => world.set_hung(&server, rng.random()),
         (23, Some(server)) => world.kill_run(&server, rng.random()),
         (24, Some(server)) => world.terminate(&server),
-        (27 | 28, _) => deploy_twice(world, replica, rng),
+        (27 | 28, _) => deploy_twice(world, fleet, replica, rng),
         _ => {}
     }
 }
 
 /// Sends a second version while the first server of another one starts.
-fn deploy_twice(world: &mut World, replica: &str, rng: &mut StdRng) {
+fn deploy_twice(world: &mut World, fleet: Fleet, replica: &str, rng: &mut StdRng) {
     let Some(call) = world.replicas.get(replica).map(|replica| replica.call.clone()) else {
         return;
     };
@@ -181,9 +219,7 @@ fn deploy_twice(world: &mut World, replica: &str, rng: &mut StdRng) {
 
     world.load_s = Some(90);
     for version in VERSIONS.sample(rng, 2).collect::<Vec<_>>() {
-        let (gpus, gib) = *SIZES.choose(rng).unwrap();
-        let (count, claim) = (old.count as u32, world::claim(gpus, gib));
-        let new = world::service(old.name.as_str(), count, version, claim, 0);
+        let new = fleet.any_service(old.name.as_str(), Some(old.count as u32), version, rng);
         let new = Service { min_ready: old.min_ready, budget: old.budget, ..new };
         world.set_replica(replica, caller, new);
         for _ in 0..rng.random_range(20..50) {
@@ -201,20 +237,20 @@ fn set_exact_quota(world: &mut World, caller: &str) {
 }
 
 /// Ends all faults and quotas, and adds room for the waiting jobs and for all services.
-fn heal(world: &mut World, min_ready: Duration, rng: &mut StdRng) {
+fn heal(world: &mut World, nodes: u32) {
     world.faults.clear();
     world.job_stream = None;
-    for worker in WORKERS {
-        if world.cut_off.contains(worker) {
-            world.reconnect(worker);
-        }
+    for worker in world.cut_off.clone() {
+        world.reconnect(worker.as_str());
     }
     world.reclaim_ended();
     for owner in ["ann", "carl", "@team"] {
         world.apply(&make::set_quota(Some(owner), Quota::default()));
     }
     world.add_worker("spare", 32, 24);
-    set_all_replicas(world, "healed", min_ready, rng);
+    for rank in 1..nodes {
+        world.add_worker(&format!("spare{rank}"), 12, 24);
+    }
 }
 
 /// Adds obstacles that must not block a rollout.
@@ -240,11 +276,11 @@ fn restrict(world: &mut World, rng: &mut StdRng) {
     }
 }
 
-fn set_all_replicas(world: &mut World, version: &str, min_ready: Duration, rng: &mut StdRng) {
+fn set_all_replicas(world: &mut World, version: &str, nodes: u32, min_ready: Duration, rng: &mut StdRng) {
     let (max_surge, max_unavailable) = *[(1, 1), (0, 1), (3, 2)].choose(rng).unwrap();
     for (replica, caller, name) in REPLICAS {
         let service = world::service(name, FINAL_COUNT, version, world::claim(1, None), 0);
-        let service = Service { min_ready, ..service };
+        let service = Service { min_ready, ..service }.with_nodes(nodes).unwrap();
         let service = service.with_budget(Some(max_surge), Some(max_unavailable)).unwrap();
         world.set_replica(replica, caller, service);
     }

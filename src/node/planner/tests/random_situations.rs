@@ -14,7 +14,7 @@ use super::random::{for_each_seed, with_any_budget};
 use super::world::{self, Job, World};
 use crate::Service;
 
-const MIN_READY: Duration = Duration::from_secs(10);
+pub const MIN_READY: Duration = Duration::from_secs(10);
 
 #[test]
 fn request_that_servers_keep_out_of_the_quota_delays_no_other_service() {
@@ -157,7 +157,7 @@ fn deploy_that_fits_nowhere_spares_the_servers_of_the_one_before() {
 }
 
 /// The workers are w1, w2 and so on.
-fn with_workers(gpus: &[usize]) -> World {
+pub fn with_workers(gpus: &[usize]) -> World {
     let mut world = World::default();
     for (gpus, number) in gpus.iter().zip(1..) {
         world.add_worker(&format!("w{number}"), *gpus, 24);
@@ -183,7 +183,7 @@ fn deploy(
 }
 
 /// Waits until all servers are proven. In half of the cases, they are then hours old.
-fn settle(world: &mut World, rng: &mut StdRng) {
+pub fn settle(world: &mut World, rng: &mut StdRng) {
     wait(world, 40);
     assert!(world.is_complete(), "{}", world.timeline.join("\n"));
     if rng.random() {
@@ -191,12 +191,12 @@ fn settle(world: &mut World, rng: &mut StdRng) {
     }
 }
 
-fn set_quota(world: &mut World, gpus: u32) {
+pub fn set_quota(world: &mut World, gpus: u32) {
     let quota = Quota { gpus: Some(gpus.into()), ..Quota::default() };
     world.apply(&make::set_quota(Some("ann"), quota));
 }
 
-fn gpus_of_ann(world: &World) -> u32 {
+pub fn gpus_of_ann(world: &World) -> u32 {
     world.state.usage_of(&ann(world)).gpus as u32
 }
 
@@ -204,16 +204,16 @@ fn ann(world: &World) -> Owner {
     world.state.owner_of(make::origin_of("ann").caller.as_deref())
 }
 
-fn servers_on(world: &World, worker: &str) -> usize {
+pub fn servers_on(world: &World, worker: &str) -> usize {
     let servers = world.state.allocations_after(None).filter(|held| held.claim.slot.is_some());
     servers.filter(|held| held.worker.as_str() == worker).count()
 }
 
-fn wait(world: &mut World, seconds: u64) {
+pub fn wait(world: &mut World, seconds: u64) {
     (0..seconds).for_each(|_| world.advance_one_second());
 }
 
-fn wait_until(world: &mut World, most_s: u64, is_done: impl Fn(&World) -> bool) {
+pub fn wait_until(world: &mut World, most_s: u64, is_done: impl Fn(&World) -> bool) {
     world.advance_one_second();
     world.advance_until(most_s, is_done);
 }

@@ -25,6 +25,64 @@ fn names_and_labels_never_change() {
 }
 
 #[test]
+fn names_labels_and_ports_of_ranks_never_change() {
+    let service = world::service("llm", 1, "v1", world::claim(1, Some(11)), 0).with_nodes(2);
+    let call = Call::new(Arc::new(service.unwrap()), make::origin_of("ann").caller);
+    let first = call.service.template.as_ref().unwrap().claim_for(&call.slot(2), Revision(27));
+
+    let describe = |claim: &Arc<Claim>| {
+        let labels = claim.labels.iter().filter(|(key, _)| key.as_str().starts_with("portwarden/"));
+        let labels = labels.map(|(_, value)| value).join(" ");
+        let ports = claim.ports.iter().map(|ask| ask.name.as_ref().map_or("-", |n| n.as_str()));
+        format!("{} {} {labels} {}", claim.name, claim.slot.as_ref().unwrap(), ports.format(","))
+    };
+    assert_eq!(
+        Arc::new(first).with_further_ranks().iter().map(describe).collect_vec(),
+        [
+            "llm-49915e-2.1b llm-49915e-2 05a1a79f0bc4a24c 2 0 llm v1 -,master",
+            "llm-49915e-2.rank1.1b llm-49915e-2.rank1 05a1a79f0bc4a24c 2 1 llm v1 -",
+        ]
+    );
+}
+
+#[test]
+fn number_of_ranks_is_a_part_of_the_version_and_the_preference_is_not() {
+    let version = |nodes, preferred: &[&str]| {
+        let claim = world::preferring(world::claim(1, None), preferred);
+        let service = world::service("llm", 1, "v1", claim, 0).with_nodes(nodes).unwrap();
+        service.version().unwrap().clone()
+    };
+    assert_eq!(version(0, &[]), version(1, &["w1"]));
+    assert_eq!(version(2, &[]), version(2, &["w1"]));
+    assert_ne!(version(1, &[]), version(2, &[]));
+    assert_ne!(version(2, &[]), version(3, &[]));
+}
+
+#[test]
+fn ranks_have_limits_and_need_a_claim_that_suits_them() {
+    let refused = |count, nodes, claim| {
+        world::service("llm", count, "v1", claim, 0).with_nodes(nodes).err().map(|e| e.field)
+    };
+    let plain = || world::claim(1, None);
+    let with_labels = |keys: Vec<String>| {
+        let pairs = keys.iter().map(|key| (key.as_str(), "x")).collect_vec();
+        Claim { labels: make::labels(&pairs), ..plain() }
+    };
+    let labels = |count| with_labels((0..count).map(|i| format!("k{i}")).collect());
+
+    assert_eq!(refused(125, 32, labels(26)), None);
+    for (refused, field) in [
+        (refused(1, 33, plain()), "claim.nodes"),
+        (refused(126, 32, plain()), "claim.nodes"),
+        (refused(1, 2, labels(27)), "claim.labels"),
+        (refused(1, 2, with_labels(vec!["portwarden/rank".into()])), "claim.labels"),
+        (refused(1, 2, Claim { placement: make::claim("a", "w").placement, ..plain() }), "claim.worker"),
+    ] {
+        assert_eq!(refused.as_deref(), Some(field));
+    }
+}
+
+#[test]
 fn user_who_is_limited_to_a_worker_has_other_services() {
     let prefix = |worker: &str| {
         let scope = Scope { worker: worker.into(), ..Scope::default() };

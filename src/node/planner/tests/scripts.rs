@@ -1,8 +1,8 @@
 //! Runs the scripts in `scripts/`, in which each input stands beside its output. To write one,
 //! leave the output after `---` empty, run the tests with `UPDATE_GOLDENFILES=1`, and review it.
 //!
-//! [`Line`] is the syntax. `llm-2` stands for the newest running server in that slot, and `(…)`
-//! hides the output of a line.
+//! [`Line`] is the syntax. `llm-2` stands for the newest running server in that slot, and
+//! `"llm-2.rank1"` for its rank 1. `(…)` hides the output of a line.
 
 use std::error::Error;
 use std::time::Duration;
@@ -50,6 +50,11 @@ enum Line {
         max_surge: Option<u32>,
         #[arg(key)]
         max_unavailable: Option<u32>,
+        #[arg(key, optional)]
+        nodes: u32,
+        /// A list such as `"w1,w2"`.
+        #[arg(key, optional)]
+        prefer: String,
         /// The seconds between two calls.
         #[arg(key)]
         every: Option<u64>,
@@ -152,14 +157,17 @@ impl goldenscript::Runner for Runner {
                 min_ready,
                 max_surge,
                 max_unavailable,
+                nodes,
+                prefer,
                 every,
             } => {
                 let claim = world::claim(gpus.unwrap_or(1), *gib);
+                let claim = world::preferring(claim, &prefer.split_terminator(',').collect_vec());
                 let service = service.as_deref().unwrap_or("llm");
                 let service = world::service(service, *count, version, claim, *priority);
                 let min_ready = min_ready.map_or(service.min_ready, Duration::from_secs);
                 let service = Service { min_ready, ..service };
-                let service = service.with_budget(*max_surge, *max_unavailable)?;
+                let service = service.with_nodes(*nodes)?.with_budget(*max_surge, *max_unavailable)?;
                 let replica = world.set_replica(name, caller.as_deref().unwrap_or("ann"), service);
                 replica.interval_s = every.unwrap_or(replica.interval_s);
             }
@@ -245,7 +253,9 @@ fn parse_fault(name: &str, after: u64) -> Result<Option<Fault>, String> {
 }
 
 fn find(world: &World, slot: &str) -> Result<InstanceName, String> {
-    let is_in_slot = |name: &InstanceName| shorten(name.as_str()).starts_with(&format!("{slot}."));
+    let is_in_slot = |name: &InstanceName| {
+        shorten(name.as_str()).rsplit_once('.').is_some_and(|(own, _start)| own == slot)
+    };
     let running = world.running().into_iter().filter(is_in_slot);
     let newest = running.max_by_key(|name| world.state.allocation(name).map(|held| held.token));
     newest.ok_or_else(|| format!("no server runs in {slot}"))

@@ -2,6 +2,9 @@
 //!
 //! The world imitates the other parts. A `run` collects its grant at once, its server loads for
 //! 10 s, and it exits 4 s after a stop. The leader ends leases and uncollected grants.
+//!
+//! The ranks of a server start once all are collected. Only rank 0 has checks, which also show the
+//! faults of the others. A further rank exits after rank 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -60,6 +63,8 @@ pub struct World {
     pub load_s: Option<u64>,
     /// No report of a check reaches the leader.
     pub loses_check_reports: bool,
+    /// Each command also passes the checks of the table's own promises, which are slow.
+    pub checks_table: bool,
     /// The callers whose access tokens are revoked.
     pub revoked: BTreeSet<String>,
     /// The steps, the starts and the ends since the last output.
@@ -106,6 +111,17 @@ fn with_gpus(claim: Claim, gpus: u32, gib: Option<u64>) -> Claim {
 pub fn shorten(text: &str) -> String {
     let is_hash = |part: &&str| part.len() == 6 && part.bytes().all(|b| b.is_ascii_hexdigit());
     text.split('-').filter(|part| !is_hash(part)).join("-")
+}
+
+/// Whether the allocation is rank 0, or the only one of its server.
+pub fn is_first(held: &Allocation) -> bool {
+    held.claim.labels.get("portwarden/rank").is_none_or(|number| number.as_str() == "0")
+}
+
+pub fn preferring(mut claim: Claim, workers: &[&str]) -> Claim {
+    let workers: Arc<[_]> = workers.iter().map(|name| make::worker(name)).collect();
+    claim.extensions.prefer = Some(workers).filter(|workers| !workers.is_empty());
+    claim
 }
 
 pub fn version_of(claim: &Claim) -> &str {
@@ -156,11 +172,24 @@ impl World {
 
     /// Applies a command, serves the queue, and records the grants.
     pub fn apply_as(&mut self, origin: &Origin, command: &Command) -> Result<Outcome, Refusal> {
-        let (applied, events) = apply(&mut self.state, origin, command);
-        self.record(&events);
-        while let Some((_, events)) = EntryBudget::default().dispatch(&mut self.state, &ORIGIN) {
-            self.record(&events);
+        let outcome = self.apply_one(origin, command);
+        while self.state.needs_dispatch() {
+            self.apply_one(&ORIGIN, &Command::Dispatch).expect("it is never refused");
         }
+        if self.checks_table {
+            self.checker.violations.extend(promises::check_settled(&self.state).err());
+        }
+        outcome
+    }
+
+    fn apply_one(&mut self, origin: &Origin, command: &Command) -> Result<Outcome, Refusal> {
+        let before = self.checks_table.then(|| self.state.clone());
+        let (applied, events) = apply(&mut self.state, origin, command);
+        if let Some(before) = before {
+            let checked = promises::check_step(&before, command, &events, &self.state);
+            self.checker.violations.extend(checked.err());
+        }
+        self.record(&events);
         applied.outcome
     }
 
@@ -280,6 +309,10 @@ impl World {
             held.is_handover_without_runner() && now >= self.granted_at[held.name()] + 60
         };
         for held in self.state.in_phase_reserved().filter(is_late).cloned().collect_vec() {
+            // It may have ended with another rank.
+            if self.state.allocation(held.name()).is_none() {
+                continue;
+            }
             self.apply(&make::reclaim_unconfirmed(&held));
             self.failures.insert(held.name().clone(), Failure::Uncollected);
             self.note(format!("{} expires", held.name()));
@@ -383,7 +416,10 @@ impl World {
             }
 
             let lease = self.grant_lease(&ORIGIN);
-            self.apply(&make::collect(held.name().as_str(), held.token, lease, 7));
+            self.apply(&match held.claim.rank() {
+                Some(_) => make::collect_rank(held.name().as_str(), held.token, lease, true),
+                None => make::collect(held.name().as_str(), held.token, lease, 7),
+            });
             self.programs.insert(held.name().clone(), Program::start(held, lease, self.now));
         }
     }
@@ -404,15 +440,55 @@ impl World {
         if self.cut_off.contains(&held.worker) {
             return;
         }
-        let (now, fault, load_s) = (self.now, self.fault_of(&held), self.load_s.unwrap_or(LOAD_S));
-        let program = self.program(name);
+        let (now, ranks) = (self.now, self.state.ranks_of(&held).into_iter().cloned().collect_vec());
         if held.marks().stop.is_some() {
-            if now >= *program.stopped.get_or_insert(now) + STOP_S {
+            let waits = !is_first(&held) && is_first(&ranks[0]) && ranks[0].is_supervised();
+            let delay_s = if waits { 2 * STOP_S } else { STOP_S };
+            if now >= *self.program(name).stopped.get_or_insert(now) + delay_s {
                 self.exit(name, 0);
             }
-            return;
+        } else if ranks.iter().any(|rank| rank.is_uncollected()) {
+            self.program(name).started = now;
+        } else if is_first(&held) {
+            self.supervise_first(&held);
+        } else {
+            self.supervise_further(&held);
         }
+    }
 
+    fn supervise_further(&mut self, held: &Allocation) {
+        let (name, now, fault) = (held.name(), self.now, self.fault_of(held));
+        let program = self.program(name);
+        match (program.ready_since, fault) {
+            (None, Some(Fault::Crashes)) => self.crash(name, 1),
+            (None, _) => {
+                let lease = Some(program.lease);
+                program.ready_since = Some(now);
+                self.apply(&make::confirm_with(name.as_str(), held.token, 0, None, lease));
+            }
+            (Some(since), Some(Fault::CrashesLater)) if now == since + LOAD_S + 10 => {
+                self.crash(name, 2);
+            }
+            (Some(_), _) => {}
+        }
+    }
+
+    /// The fault that rank 0 shows: its own, or one of another rank that does not end that rank.
+    fn fault_of_server(&self, first: &Allocation) -> Option<Fault> {
+        let of_further = |held: &Arc<Allocation>| match self.fault_of(held) {
+            _ if is_first(held) => None,
+            _ if !held.is_confirmed() => Some(Fault::NeverReady),
+            Some(Fault::Crashes | Fault::CrashesLater) => None,
+            fault => fault,
+        };
+        let of_others = self.state.ranks_of(first).into_iter().find_map(of_further);
+        self.fault_of(first).or(of_others)
+    }
+
+    fn supervise_first(&mut self, held: &Allocation) {
+        let (name, now) = (held.name(), self.now);
+        let (fault, load_s) = (self.fault_of_server(held), self.load_s.unwrap_or(LOAD_S));
+        let program = self.program(name);
         let (age, lease) = (now - program.started, program.lease);
         match (program.ready_since, fault) {
             (None, Some(Fault::Crashes)) => self.crash(name, 1),
@@ -439,7 +515,7 @@ impl World {
     pub fn set_hung(&mut self, name: &InstanceName, is_hung: bool) {
         let now = self.now;
         let program = self.program(name);
-        if program.ready_since.is_some() {
+        if program.ready_since.is_some() && is_first(&program.held) {
             program.is_hung = is_hung;
             program.check(None, now);
             self.set_mark(name, is_hung);
@@ -467,7 +543,10 @@ impl World {
         if !self.state.allocation(name).expect("it runs").status().is_ending() {
             let failure = Failure::Ended { exit_code, description: description.into() };
             self.failures.insert(name.clone(), failure);
-            self.checker.on_crash(&self.programs[name], self.leader_since);
+            let failed = &self.programs[name].held;
+            if let Some(first) = self.programs.get(&failed.claim.server_name()) {
+                self.checker.on_crash(first, failed, self.leader_since);
+            }
         }
         self.exit(name, exit_code.unwrap_or(143));
     }
@@ -512,7 +591,9 @@ impl World {
                 let program = self.program(&name);
                 program.lease = lease;
                 program.ready_since.get_or_insert(now);
-                program.check(None, now);
+                if is_first(&held) {
+                    program.check(None, now);
+                }
                 self.apply(&make::confirm_with(name.as_str(), held.token, 0, None, Some(lease)));
             }
         }

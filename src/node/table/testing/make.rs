@@ -457,6 +457,21 @@ pub fn collect(name: &str, token: Token, lease: LeaseId, pid: u32) -> Command {
     Command::Collect { name: instance(name), token, lease, runner: runner(pid) }
 }
 
+/// Makes the claim that of rank 0 of a server of the service `llm`. Its name must have a dot.
+pub fn with_ranks(claim: Claim, nodes: u32) -> Claim {
+    let (mut claim, nodes) = (Claim { distinct_worker: true, ..claim }, nodes.to_string());
+    let own = labels(&[(RECONCILED_LABEL, "llm"), (NODES_LABEL, &nodes), (RANK_LABEL, "0")]);
+    for (key, value) in own.iter() {
+        claim.labels.insert(key.clone(), value.clone());
+    }
+    claim
+}
+
+/// The claims of all ranks, from that of rank 0.
+pub fn ranks(first: Claim) -> Vec<Claim> {
+    Arc::new(first).with_further_ranks().iter().map(|claim| Claim::clone(claim)).collect()
+}
+
 pub fn collect_rank(name: &str, token: Token, lease: LeaseId, has_final_ports: bool) -> Command {
     Command::CollectRank { name: instance(name), token, lease, runner: runner(7), has_final_ports }
 }

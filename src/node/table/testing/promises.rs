@@ -593,9 +593,9 @@ impl Step<'_> {
         let chosen = stops.iter().filter_map(|event| Some(event.allocation()?.preemptible_gang()));
         let chosen = loss(&chosen.sorted().dedup().collect_vec());
 
-        // A claim that spreads prefers a worker with fewer servers to a smaller loss.
+        // A claim that spreads takes a preferred worker or fewer servers over a smaller loss.
         let spread = Spread::of(self.before, &head.owner, &head.claims);
-        let servers = |name: &_| spread.as_ref().map(|spread| spread.servers_on(claim, name));
+        let servers = |name: &_| spread.as_ref().map(|spread| spread.order_of(claim, name));
         let is_as_good =
             |name: &_| places(head).iter().all(|place| servers(name) <= servers(&place.worker));
 
@@ -628,6 +628,14 @@ impl Step<'_> {
         let (name, stop) = (held.name(), held.stop.as_deref().ok_or("a stop has no mark")?);
         let had_grace = self.before.allocation(name).and_then(|old| old.stop.as_ref()?.grace);
         ensure!(had_grace.is_none() || stop.grace == had_grace, "the grace of {name} has changed");
+
+        let is_for_other_rank = |event: &Event| {
+            let is_rank = |other: &Allocation| other.claim.server_name() == held.claim.server_name();
+            event.allocation().is_some_and(|other| other.name() != name && is_rank(other))
+        };
+        if stop.cause == StopCause::Requested && self.events.iter().any(is_for_other_rank) {
+            return Ok(());
+        }
 
         let is_justified = match self.command {
             Command::Tick { .. } => {

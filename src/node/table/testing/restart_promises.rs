@@ -97,7 +97,7 @@ pub(super) fn may_replace(head: &Request, held: &Allocation) -> bool {
     let [wanted, running] = [&head.claims[0].labels, &held.claim.labels];
     head.is_placeholder()
         && head.requested_by == held.grant.by
-        && wanted != running
+        && (wanted != running || head.claims[0].extensions.replaces.is_some())
         && wanted
             .get(RECONCILED_LABEL)
             .is_some_and(|name| running.get(RECONCILED_LABEL) == Some(name))
@@ -164,16 +164,19 @@ fn request_of<'a>(state: &'a State, vacancy: &Vacancy) -> Option<&'a Arc<Request
 /// The expiry that a vacancy of `before` must have once the clock shows `now`.
 fn due_until(before: &State, vacancy: &Vacancy, now: Millis) -> Millis {
     let (ended, step) = (&vacancy.ended, now.since(before.clock().now));
-    let request = request_of(before, vacancy).filter(|_| step.0 > 0);
-    let (Some(request), Some(worker)) = (request, before.worker(&ended.worker)) else {
+    let Some(worker) = before.worker(&ended.worker).filter(|_| step.0 > 0) else {
         return vacancy.until;
     };
-    if !is_restart_at(before, request, vacancy, now) {
+    let request = request_of(before, vacancy);
+    if request.is_some_and(|request| !is_restart_at(before, request, vacancy, now)) {
         return now;
     }
 
-    let mut own = request.claims.iter().filter(|claim| claim.slot == ended.claim.slot);
-    if !own.any(|claim| claim.placement.accepts(worker) && !claim.excludes_worker(worker)) {
+    let claims = request.into_iter().flat_map(|request| &request.claims);
+    let mut own = claims.filter(|claim| claim.slot == ended.claim.slot);
+    if !own.any(|claim| claim.placement.accepts(worker) && !claim.excludes_worker(worker))
+        && !before.is_kept_for_rollback(vacancy)
+    {
         return vacancy.until;
     }
     let ends = [vacancy.until.0 + step.0, ended.down_since(vacancy.since).0 + HALF_HOUR_MS];
@@ -256,6 +259,11 @@ fn outranks(held: &Allocation, vacancy: &Vacancy) -> bool {
     held.claim.adopt.is_some() || !held.grant.preemptible && held.priority > vacancy.ended.priority
 }
 
+/// Whether the vacancy is that of a rank which the next version of the allocation's service lacks.
+fn is_left_to_service(before: &State, vacancy: &Vacancy, held: &Allocation) -> bool {
+    is_same_service(held, &vacancy.ended) && before.is_kept_for_rollback(vacancy)
+}
+
 fn may_begin(vacancy: &Vacancy, event: &Event) -> bool {
     let Event::Released { allocation: ended, why } = event else { return false };
     let cause = ended.stop.as_ref().map(|stop| stop.cause);
@@ -272,7 +280,9 @@ fn may_end(before: &State, vacancy: &Vacancy, event: &Event) -> bool {
     match event {
         Event::Tick(now) => due_until(before, vacancy, *now) <= *now,
         Event::Allocated(held) => {
-            let may_take = outranks(held, vacancy) || is_open_to(before, vacancy, held);
+            let may_take = outranks(held, vacancy)
+                || is_open_to(before, vacancy, held)
+                || is_left_to_service(before, vacancy, held);
             is_in_slot(vacancy, held) || held.worker == ended.worker && may_take
         }
         Event::Released { allocation, .. } => allocation.claim.slot == ended.claim.slot,
@@ -318,7 +328,11 @@ fn check_grant(
 
     let is_of_gang =
         |event: &Event| matches!(event, Event::Allocated(member) if is_in_slot(vacancy, member));
+    let is_lent = old.claim.rank().is_some()
+        && before.clock().now.since(vacancy.since).0 >= VACANT_MAX_MS;
     let may_take = outranks(held, vacancy)
+        || is_lent && held.grant.preemptible
+        || is_left_to_service(before, vacancy, held)
         || events.iter().any(is_of_gang)
             && (before.queue_len() == 0 || !is_new_arrival && keeps_start)
         || is_open_to(before, vacancy, held) && (held.owner != old.owner || keeps_start);

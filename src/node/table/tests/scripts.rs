@@ -150,7 +150,11 @@ enum Line {
         replaces: Option<String>,
         #[arg(key)]
         instead_of: Option<String>,
+        /// Requests a server with this many ranks.
+        #[arg(key)]
+        nodes: Option<u32>,
     },
+    CollectRank(String, #[arg(key = "lease")] u64, #[arg(key = "final_ports")] Option<bool>),
     Collect(String, #[arg(key = "lease")] u64, #[arg(key = "pid")] u32),
     StopArray(String),
     Evict(String),
@@ -419,6 +423,7 @@ impl goldenscript::Runner for Runner {
                 memory_gib,
                 replaces,
                 instead_of,
+                nodes,
             } => {
                 let mut asked = match worker {
                     Some(worker) => claim(name, worker),
@@ -444,7 +449,8 @@ impl goldenscript::Runner for Runner {
                 let hold = hold.then_some(Holder::Hold);
                 let holder =
                     run.or(job.map(job_of_sweep)).or(handover).or(hold).unwrap_or_default();
-                self.gang.push(Claim { lease: lease.map(LeaseId), holder, ..asked });
+                let asked = Claim { lease: lease.map(LeaseId), holder, ..asked };
+                self.gang.extend(ranks(nodes.iter().fold(asked, |all, n| with_ranks(all, *n))));
                 if context.tags.contains("gang") {
                     return Ok(String::new());
                 }
@@ -577,6 +583,9 @@ impl goldenscript::Runner for Runner {
             },
             Line::Collect(name, lease, pid) => {
                 collect(name, token_of(name, None), LeaseId(*lease), *pid)
+            }
+            Line::CollectRank(name, lease, is_final) => {
+                collect_rank(name, token_of(name, None), LeaseId(*lease), *is_final == Some(true))
             }
             Line::StopArray(name) => stop_as(name, StopKind::Array),
             Line::Evict(name) => stop_as(name, StopKind::Evict),
