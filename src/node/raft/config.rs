@@ -19,6 +19,8 @@ pub const ENTRIES_IN_FLIGHT_MAX: usize = 32;
 
 /// Interval of the leader's heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
+/// A node that is silent or late for longer than this has *stalled*, as on an overloaded machine.
+pub const STALL_MIN: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
 /// Range of the random election timeout. A follower waits for the maximum, which is the leader's
 /// lease, and then for a random time from this range. So a leader that stops is replaced within
 /// 1.6 s. On slow disks, the [pause](super::election_pause) extends the timeout of an election.

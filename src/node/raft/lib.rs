@@ -53,7 +53,7 @@ pub use backup::{
 };
 pub use config::{
     CALL_MAX_BYTES, ENTRIES_IN_FLIGHT_MAX, HEARTBEAT_INTERVAL, LEADER_LEASE,
-    PEER_MESSAGE_MAX_BYTES, raft_config,
+    PEER_MESSAGE_MAX_BYTES, STALL_MIN, raft_config,
 };
 #[doc(hidden)]
 pub use convert::reread_entry;

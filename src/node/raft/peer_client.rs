@@ -354,11 +354,6 @@ impl PeerNetwork {
         self.led.lock().are_punctual()
     }
 
-    /// Records that this node has stalled itself. While it leads, no late message can show that.
-    pub fn note_stall(&self) {
-        self.led.lock().note_stall();
-    }
-
     pub(super) fn note_led(&self, by: NodeId, term: u64) {
         self.led.lock().note(by, term);
         self.election_pause.note_leader(by);

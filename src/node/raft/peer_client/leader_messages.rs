@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::config::HEARTBEAT_INTERVAL;
+use crate::config::STALL_MIN;
 use crate::types::NodeId;
 
-/// A longer gap between two messages of one leader shows that it, this node or the network stalls.
-const GAP_MAX: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
-/// For this time after such a gap, a silence is more likely to be another stall than a failure.
+/// For this time after a stall, a silence is more likely to be another stall than a failure.
 const STALL_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
@@ -26,14 +24,10 @@ impl LeaderMessages {
         let now = Instant::now();
         if let Some((last_term, at)) = self.last.insert(leader, (term, now))
             && last_term == term
-            && now - at > GAP_MAX
+            && now - at > STALL_MIN
         {
-            self.note_stall();
+            self.stalled_at = Some(now);
         }
-    }
-
-    pub fn note_stall(&mut self) {
-        self.stalled_at = Some(Instant::now());
     }
 
     pub fn latest(&self) -> Option<(NodeId, Instant)> {
@@ -58,7 +52,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn late_message_counts_for_a_minute() {
         let mut messages = LeaderMessages::default();
-        for (gap, is_punctual) in [(GAP_MAX, true), (GAP_MAX, true), (2 * GAP_MAX, false)] {
+        for (gap, is_punctual) in [(STALL_MIN, true), (STALL_MIN, true), (2 * STALL_MIN, false)] {
             advance(gap).await;
             messages.note(1, 7);
             assert_eq!(messages.are_punctual(), is_punctual);
@@ -74,7 +68,7 @@ mod tests {
     async fn replaced_leader_has_only_stalled_if_it_returns_in_its_term() {
         let mut messages = LeaderMessages::default();
         for (leader, term) in [(1, 7), (2, 8), (1, 9)] {
-            advance(10 * GAP_MAX).await;
+            advance(10 * STALL_MIN).await;
             messages.note(leader, term);
             assert!(messages.are_punctual());
         }

@@ -22,16 +22,16 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
-use portwarden_raft::{LEADER_LEASE, Metrics, NodeId, Vote};
-use tokio::time::{Instant, sleep, sleep_until};
+use portwarden_raft::{LEADER_LEASE, Metrics, NodeId, STALL_MIN, Vote};
+use tokio::time::{sleep, sleep_until};
 use tracing::{info, warn};
 
+use super::processor_time::ProcessorTime;
 use crate::replica::Replica;
 
 /// How often a follower checks the leader if nothing else indicates a failure.
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
-/// A follower that was paused itself receives the waiting messages in this time. The lease also
-/// ends at the other followers.
+/// The other followers can have received a later message. Their leases end within this time.
 const SILENCE_MARGIN: Duration = Duration::from_millis(75);
 /// Time between the elections of two voters, and between two attempts of one voter.
 const ELECTION_INTERVAL: Duration = Duration::from_millis(50);
@@ -39,11 +39,11 @@ const ELECTION_INTERVAL: Duration = Duration::from_millis(50);
 const ATTEMPTS: u32 = 8;
 
 /// Checks the leader while this node runs.
-pub(crate) async fn watch(replica: Arc<Replica>) {
+pub(crate) async fn watch(replica: Arc<Replica>, processor: ProcessorTime) {
     tokio::select! {
         () = replica.network.closed() => {}
         _ = watch_process(&replica) => {}
-        _ = watch_silence(&replica) => {}
+        _ = watch_silence(&replica, &processor) => {}
     }
 }
 
@@ -83,39 +83,34 @@ async fn replace_if_ended(replica: &Replica, logged: &mut Option<Vote>) {
     }
 }
 
-async fn watch_silence(replica: &Replica) -> ! {
+async fn watch_silence(replica: &Replica, processor: &ProcessorTime) -> ! {
     let network = &replica.network;
     let mut handled = None;
     loop {
         let heard = followed(replica).and_then(|(leader, _)| network.last_led_by(leader));
         let Some(at) = heard.filter(|at| handled != Some(*at)) else {
-            let began = Instant::now();
             sleep(CHECK_INTERVAL).await;
-            if began.elapsed() > 2 * CHECK_INTERVAL {
-                network.note_stall();
-            }
             continue;
         };
         handled = Some(at);
 
-        // The margin begins when this node wakes up, which can be much later than the lease ends.
-        sleep_until(at + LEADER_LEASE).await;
-        if silent_leader(replica, at).is_some() {
-            sleep(SILENCE_MARGIN).await;
-        }
-        if let Some((leader, seen)) = silent_leader(replica, at) {
+        sleep_until(at + LEADER_LEASE + SILENCE_MARGIN).await;
+        let is_silent = |leader| network.last_led_by(leader) == Some(at);
+        if let Some((leader, seen)) = followed(replica)
+            && is_silent(leader)
+            && has_short_timeout(replica, processor)
+        {
             info!(leader, "the leader has fallen silent");
-            replace(replica, leader, &seen, || network.last_led_by(leader) == Some(at)).await;
+            replace(replica, leader, &seen, || is_silent(leader)).await;
         }
     }
 }
 
-/// Returns the leader if it was punctual, and has sent nothing after this time.
-fn silent_leader(replica: &Replica, since: Instant) -> Option<(NodeId, Metrics)> {
-    let network = &replica.network;
-    // This is a shorter election timeout, so it is off whenever that of openraft is.
-    let applies = replica.raft.runtime_config().is_elect_enabled() && network.is_led_punctually();
-    followed(replica).filter(|(leader, _)| applies && network.last_led_by(*leader) == Some(since))
+/// Whether elections are enabled, and neither a leader nor this node has stalled recently.
+fn has_short_timeout(replica: &Replica, processor: &ProcessorTime) -> bool {
+    replica.raft.runtime_config().is_elect_enabled()
+        && replica.network.is_led_punctually()
+        && processor.longest_recent_delay() <= STALL_MIN
 }
 
 /// Returns the leader that this node follows, and the state of Raft in which it does.

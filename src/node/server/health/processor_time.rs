@@ -100,6 +100,11 @@ impl ProcessorTime {
         self.0.delays.lock().within(span, Instant::now()).sum()
     }
 
+    /// Returns the longest delay of the last minute.
+    pub(crate) fn longest_recent_delay(&self) -> Duration {
+        self.0.delays.lock().within(DELAY_TTL, Instant::now()).max().unwrap_or_default()
+    }
+
     /// Returns the members that lack processor time, which can include this node.
     pub fn starved_members(&self) -> Vec<NodeId> {
         self.problems().into_keys().collect()

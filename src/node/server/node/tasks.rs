@@ -46,7 +46,10 @@ pub(super) fn spawn_required(parts: &Parts, log: LogStore, follower_rounds: Roun
     spawn_critical("the assessment of the members", membership.assessor().clone().run());
     spawn_critical("membership maintenance", maintenance::run(membership.clone()));
     spawn_critical("the number of voters", sizing::run(membership.clone()));
-    spawn_critical("the leader failure check", leader_failure::watch(replica.clone()));
+    spawn_critical(
+        "the leader failure check",
+        leader_failure::watch(replica.clone(), processor.clone()),
+    );
     spawn_critical(
         "the link check",
         link_check::run(replica.clone(), membership.assessor().clone(), processor.clone()),
