@@ -474,8 +474,10 @@ pub(crate) async fn serve(
 #[cfg(test)]
 mod tests {
     use parking_lot::Mutex;
+    use portwarden_identity::{Principal, Role, Scope};
     use portwarden_server::CallError;
     use portwarden_table::Millis;
+    use portwarden_table::make::{self, Ask as _};
 
     use super::*;
     use crate::testing::TestNode;
@@ -516,6 +518,30 @@ mod tests {
         }
         assert_eq!(messages, [(4, true), (4, true), (5, false), (7, false)]);
         assert_eq!((events, at.sent), (large + 2, Revision(7)));
+    }
+
+    #[test]
+    fn watchers_of_one_batch_see_a_token_only_with_their_own_rights() {
+        let mut state = table::State::default();
+        table::apply(&mut state, &make::ORIGIN, &make::register("w", make::spec(&[], &[24])));
+        let allocate = make::allocate(&[make::claim("a", "w").gpus_alone(1)]);
+        let (applied, events) = table::apply(&mut state, &make::ORIGIN, &allocate);
+        let events = itertools::Either::Right(events.into_iter().collect());
+        let revision = applied.revision;
+        let group = Group { revision, at: Millis(0), by: None, events, weight: 1 };
+        let batch = EventBatch::new(Arc::new(vec![group]), 3);
+
+        let token_for = |role| {
+            let caller = Principal::new("watcher", role, Scope::default()).unwrap();
+            let (caller, filter) =
+                (Caller::Known(caller.into()), Filter::parse("", "", "").unwrap());
+            let at = Position { sent: Revision(0), group: 0, event: 0, is_split: false };
+            let (message, _) = next_message(&filter, &caller, revision, &batch, &state, at);
+            let message = v1::WatchResponse::decode(encode(&message.unwrap())).unwrap();
+            message.events[0].allocation.as_ref().unwrap().token
+        };
+        let tokens = [Role::Scheduler, Role::Reader, Role::Scheduler].map(token_for);
+        assert_eq!(tokens, [revision.0, 0, revision.0]);
     }
 
     #[tokio::test(start_paused = true)]
