@@ -8,7 +8,7 @@ use portwarden_storage::write_snapshot;
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
     Actor, CertificateRecord, Claim, Command, GpuFilter, GpuLinks, Holder, Leader, LeaseId, Link,
-    Millis, Policy, Quota, RECONCILED_LABEL, ROLLOUTS_LEVEL, RequestOptions, Revision,
+    Millis, Policy, Quota, RECONCILED_LABEL, ROLLOUTS_LEVEL, RequestKind, RequestOptions, Revision,
     SERVICES_LEVEL, Sizing, State, Status, Token, WorkerPatch, WorkerPhase, WorkerSpec,
 };
 
@@ -186,6 +186,8 @@ pub fn tables() -> Vec<(&'static str, State)> {
         ("table-waiting-slot", with_waiting_slot()),
         ("table-successors", with_successors()),
         ("table-fallback", with_fallback()),
+        ("table-service", with_service()),
+        ("table-deadlines", with_deadlines()),
     ]
 }
 
@@ -239,6 +241,53 @@ fn with_fallback() -> State {
         make::allocate(&version("web.b", 1)),
     ]);
     assert!(state.allocation(&make::instance("web.b")).unwrap().fallback().is_some());
+    state
+}
+
+/// A server has just crashed. The other one blocks a request, whose scan is pending.
+fn with_service() -> State {
+    let labels = make::labels(&[(RECONCILED_LABEL, "web")]);
+    let web = |name| [Claim { labels: labels.clone(), ..make::claim(name, "w").gpus_alone(1) }];
+    let state = state_after_rise(&[
+        Command::SetFeatureLevel { level: ROLLOUTS_LEVEL },
+        make::register("w", make::spec(&[], &[24, 24])),
+        make::grant_lease(10_000),
+        make::allocate(&web("web-3fa9c1-0.a")),
+        make::allocate(&web("web-3fa9c1-1.a")),
+        make::set_quota(None, Quota { gpus: Some(2), ..Quota::default() }),
+        make::submit(&[make::claim("large", "w").gpus_alone(2)], make::waiting(LeaseId(4))),
+        Command::Dispatch,
+        make::release_exited("web-3fa9c1-0.a", Token(5), 137),
+    ]);
+    assert_eq!(state.requests().next().unwrap().status, Status::BlockedByServers);
+    assert!(state.service_records_from(None).next().unwrap().last_failure.is_some());
+    state
+}
+
+/// A replaced server has a deadline for its quota, and a placeholder has one for its turn.
+fn with_deadlines() -> State {
+    let spec = WorkerSpec { identity: Some(make::booted("b")), ..make::spec(&[], &[24]) };
+    let extensions = RequestKind::Placeholder { is_move: false }.into();
+    let placeholder = RequestOptions { extensions, ..make::waiting(LeaseId(5)) };
+    let state = state_after_rise(&[
+        Command::SetFeatureLevel { level: ROLLOUTS_LEVEL },
+        make::register("w", make::spec(&[], &[24, 24])),
+        make::register("lost", spec),
+        make::grant_lease(10_000),
+        make::allocate(&[server("api.a", "lost")]),
+        make::set_quota(None, Quota { gpus: Some(1), ..Quota::default() }),
+        Command::SetWorkerPhase {
+            name: make::worker("lost"),
+            phase: WorkerPhase::Lost,
+            by: Actor::Leader(samples::ORIGIN.leader),
+        },
+        make::allocate(&[server("api.b", "w")]),
+        make::submit(&[make::claim("next", "w").gpus_alone(1)], placeholder),
+        Command::Dispatch,
+    ]);
+    let replaced = state.allocation(&make::instance("api.a")).unwrap();
+    assert!(replaced.extensions.quota_deadline.is_some());
+    assert!(state.requests().next().unwrap().extensions.turn_ends.is_some());
     state
 }
 

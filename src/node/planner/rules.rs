@@ -215,7 +215,7 @@ impl Planner<'_> {
                     self.stop(server);
                 }
                 Ok(false) => self.obstacles.push(Obstacle::no_place(server)),
-                Err(refusal) => self.obstacles.push(Obstacle::refused(&refusal)),
+                Err(refusal) => self.obstacles.push(Obstacle::refused(&refusal, &self.roster)),
             }
         }
     }
@@ -381,7 +381,7 @@ impl Planner<'_> {
                 Err(Refusal::NoPlaceForSuccessor { .. }) => self.successor_lacks_place = true,
                 Err(refusal @ Refusal::OverQuota(_)) => {
                     self.successor_lacks_quota = true;
-                    self.obstacles.push(Obstacle::refused(&refusal));
+                    self.obstacles.push(Obstacle::refused(&refusal, &self.roster));
                 }
                 Ok(None) | Err(_) => {}
             }
