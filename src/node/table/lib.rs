@@ -138,8 +138,8 @@ pub use state::worker::{Gpu, HeldAmounts, Worker, WorkerPhase};
 #[cfg(any(test, feature = "testing"))]
 pub use testing::{lab, make, promises};
 pub use values::allocation::{
-    Allocation, Cause, ChangeKind, Grant, HeldGpu, HeldPort, HeldPorts, LastChange, Lease,
-    Observations, PortConflicts, ReleaseReason, Replacement, Tombstone,
+    Allocation, AllocationExtensions, ChangeKind, Grant, HeldGpu, HeldPort, HeldPorts, LastChange,
+    Lease, Observations, PortConflicts, ReleaseReason, Replacement, Tombstone,
 };
 pub use values::claim::{
     Claim, ClaimList, Exclusions, GpuChoice, GpuRequest, Placement, Policy, PortRequest,
@@ -151,7 +151,7 @@ pub use values::counted_resources::Counted;
 pub use values::difference::Difference;
 pub use values::digest::Digest;
 pub use values::extensions::{
-    AllocationExtensions, ClaimExtensions, QuotaExtensions, RequestExtensions, WorkerExtensions,
+    ClaimExtensions, QuotaExtensions, RequestExtensions, WorkerExtensions,
 };
 pub use values::fallback::Fallback;
 pub use values::gpu_filter::{GpuFilter, GpuKind};
@@ -161,7 +161,7 @@ pub use values::holder::{Holder, HolderTraits, Runner, SubmittedJob};
 pub use values::horizon::Horizon;
 pub use values::invalid::{Invalid, check_count, check_text};
 pub use values::lifecycle::{
-    Collection, Confirmation, Draining, Lifecycle, Marks, Phase, Stop, StopCause, Unhealthy,
+    Cause, Collection, Confirmation, Draining, Lifecycle, Marks, Phase, Stop, StopCause, Unhealthy,
 };
 pub use values::liveness::{Handle, Liveness};
 pub use values::names::{

@@ -20,10 +20,11 @@ use crate::placement::budget::Budget;
 use crate::placement::decision::{Decision, Entitlement, Grantee, Placed, decide};
 use crate::state::accounts::Cap;
 use crate::state::worker::WorkerPhase;
-use crate::values::allocation::{Allocation, Grant, Observations, PortConflicts};
+use crate::values::allocation::{
+    Allocation, AllocationExtensions, Grant, Observations, PortConflicts,
+};
 use crate::values::claim::Claim;
 use crate::values::difference::Difference;
-use crate::values::extensions::AllocationExtensions;
 use crate::values::holder::Holder;
 use crate::values::lifecycle::{Collection, Confirmation, Lifecycle};
 use crate::values::names::{Millis, Revision, Token};

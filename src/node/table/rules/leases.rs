@@ -9,7 +9,8 @@ use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
 use crate::limits::{LEASE_ALLOCATIONS_MAX, LEASES_MAX};
 use crate::state::accounts::Cap;
-use crate::values::allocation::{Cause, Lease};
+use crate::values::allocation::Lease;
+use crate::values::lifecycle::Cause;
 use crate::values::names::{LeaseId, Millis};
 use crate::values::request::Departure;
 

@@ -18,12 +18,12 @@ use crate::placement::ports::take_ports;
 use crate::state::port_pool::{Pool, Quarantine, Source};
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::{
-    Allocation, Cause, ChangeKind, HeldPort, HeldPorts, LastChange, Observations, PortConflicts,
+    Allocation, ChangeKind, HeldPort, HeldPorts, LastChange, Observations, PortConflicts,
     ReleaseReason, Replacement,
 };
 use crate::values::claim::{PortRequest, Ports};
 use crate::values::holder::Holder;
-use crate::values::lifecycle::{Lifecycle, StopCause};
+use crate::values::lifecycle::{Cause, Lifecycle, StopCause};
 use crate::values::names::{InstanceName, Port, Revision, Token};
 
 impl Change<'_> {

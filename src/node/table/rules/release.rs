@@ -11,12 +11,10 @@ use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
 use crate::limits::GRACE_DEFAULT_MS;
 use crate::state::worker::{Worker, WorkerPhase};
-use crate::values::allocation::{
-    Allocation, Cause, ChangeKind, LastChange, ReleaseReason, Tombstone,
-};
+use crate::values::allocation::{Allocation, ChangeKind, LastChange, ReleaseReason, Tombstone};
 use crate::values::claim::Claim;
 use crate::values::holder::Holder;
-use crate::values::lifecycle::{Draining, Lifecycle, Phase, Stop, StopCause};
+use crate::values::lifecycle::{Cause, Draining, Lifecycle, Phase, Stop, StopCause};
 use crate::values::names::{InstanceName, Millis, Revision, Token};
 use crate::values::request::Departure;
 use crate::values::worker_spec::WorkerIdentity;

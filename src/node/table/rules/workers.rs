@@ -8,9 +8,9 @@ use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
 use crate::limits::WORKERS_MAX;
 use crate::state::worker::{Worker, WorkerPhase};
-use crate::values::allocation::{Allocation, Cause, ReleaseReason};
+use crate::values::allocation::{Allocation, ReleaseReason};
 use crate::values::invalid::Invalid;
-use crate::values::lifecycle::Phase;
+use crate::values::lifecycle::{Cause, Phase};
 use crate::values::names::WorkerName;
 use crate::values::worker_spec::{GpuSpec, WorkerPatch, WorkerSpec, uuids};
 

@@ -1,11 +1,7 @@
 //! Finds the fallbacks (see `rules/fallbacks.rs`) by their workers, names and expiries.
 
-use std::sync::Arc;
-
 use imbl::OrdSet;
 
-use super::State;
-use crate::values::allocation::Allocation;
 use crate::values::fallback::Fallback;
 use crate::values::names::{InstanceName, Millis, WorkerName};
 use crate::values::vacancy::OwnedSlot;
@@ -26,6 +22,11 @@ pub(crate) struct FallbackIndex {
 }
 
 impl FallbackIndex {
+    pub fn on<'a>(&'a self, worker: &WorkerName) -> impl Iterator<Item = &'a Carrier> + use<'a> {
+        let any = !self.by_worker.is_empty();
+        any.then(|| carriers_with(&self.by_worker, worker.clone())).into_iter().flatten()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.by_worker.is_empty()
     }
@@ -60,25 +61,4 @@ fn carriers_with<K: Ord + Clone>(
 ) -> impl Iterator<Item = &Carrier> {
     let first = (key.clone(), Carrier::Server(InstanceName::lowest()));
     entries.range(first..).take_while(move |(of, _)| *of == key).map(|(_, carrier)| carrier)
-}
-
-impl State {
-    /// The allocation that stores a fallback. The carrier must come from the index.
-    pub(crate) fn server_of(&self, carrier: &Carrier) -> &Arc<Allocation> {
-        match carrier {
-            Carrier::Server(name) => &self.allocations[name],
-            Carrier::Vacancy(slot) => &self.vacancies[slot].ended,
-        }
-    }
-
-    /// The fallbacks on a worker, each with the server that stores it.
-    pub(crate) fn fallbacks_on<'a>(
-        &'a self,
-        worker: &WorkerName,
-    ) -> impl Iterator<Item = (&'a Allocation, &'a Fallback)> + use<'a> {
-        let index = &self.indexes.fallbacks;
-        let carriers = (!index.is_empty()).then(|| carriers_with(&index.by_worker, worker.clone()));
-        let servers = carriers.into_iter().flatten().map(|carrier| &**self.server_of(carrier));
-        servers.filter_map(|server| Some((server, server.fallback()?)))
-    }
 }

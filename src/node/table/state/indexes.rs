@@ -11,7 +11,7 @@ use super::addresses::{self, Site, comparable};
 use super::fallbacks::{Carrier, FallbackIndex};
 use super::free_index::FreeIndex;
 use super::label_index::LabelIndex;
-use super::server_quota::ServerUsage;
+use super::server_usage::ServerUsage;
 use super::servers::{ReconciledServers, ServerCounts};
 use super::worker::{Worker, WorkerPhase, same_spec};
 use crate::values::allocation::{Allocation, Lease};

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use itertools::Either;
 
 use super::State;
+use super::fallbacks::Carrier;
 use super::worker::Worker;
 use crate::values::allocation::{Allocation, HeldGpu, HeldPort};
 use crate::values::claim::Claim;
@@ -89,6 +90,23 @@ impl<'a> KeptPlace<'a> {
 }
 
 impl State {
+    /// The allocation that stores a fallback. The carrier must come from the index.
+    pub(crate) fn server_of(&self, carrier: &Carrier) -> &Arc<Allocation> {
+        match carrier {
+            Carrier::Server(name) => &self.allocations[name],
+            Carrier::Vacancy(slot) => &self.vacancies[slot].ended,
+        }
+    }
+
+    /// The fallbacks on a worker, each with the server that stores it.
+    pub(crate) fn fallbacks_on<'a>(
+        &'a self,
+        worker: &WorkerName,
+    ) -> impl Iterator<Item = (&'a Allocation, &'a Fallback)> + use<'a> {
+        let servers = self.indexes.fallbacks.on(worker).map(|carrier| &**self.server_of(carrier));
+        servers.filter_map(|server| Some((server, server.fallback()?)))
+    }
+
     /// The places that are kept on a worker: its vacancies, its fallbacks, and then its
     /// reservations in the order of the queue. `before` omits those from that position on.
     pub(crate) fn kept_on<'a>(

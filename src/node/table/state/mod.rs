@@ -31,6 +31,7 @@ pub(crate) mod queue;
 pub(crate) mod quotas;
 pub(crate) mod recent_settings;
 mod server_quota;
+mod server_usage;
 pub(crate) mod servers;
 pub(crate) mod service_records;
 mod shared_ports;

@@ -14,10 +14,7 @@
 //!
 //! `tests/scripts/quota_of_servers` runs such cases.
 
-use imbl::OrdMap;
-
 use super::State;
-use super::indexes::count;
 use super::servers::RECONCILED_LABEL;
 use super::worker::Gpu;
 use crate::levels::ROLLOUTS_LEVEL;
@@ -29,38 +26,6 @@ use crate::values::owner::Owner;
 use crate::values::quota::{Limit, Usage};
 use crate::values::request::{Request, Status};
 use crate::values::worker_spec::GpuShare;
-
-/// The usage of each owner's servers of `Reconcile`, and of their vacancies. A clone is O(1).
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct ServerUsage {
-    sums: OrdMap<Owner, Usage>,
-    /// The number of an owner's servers that share each GPU.
-    shares: OrdMap<(Owner, WorkerName, u32), u64>,
-}
-
-impl ServerUsage {
-    /// Adds an allocation or subtracts it, if it is such a server.
-    pub(super) fn count(&mut self, held: &Allocation, is_added: bool) {
-        if !held.is_reconciled() {
-            return;
-        }
-
-        let mut repeated = 0;
-        for gpu in held.gpus.iter().filter(|gpu| !gpu.exclusive) {
-            let key = (held.owner.clone(), held.worker.clone(), gpu.index);
-            let others = self.shares.get(&key).map_or(0, |all| all - u64::from(!is_added));
-            repeated += u64::from(others > 0);
-            count(&mut self.shares, &key, is_added);
-        }
-
-        let sum = self.sums.entry(held.owner.clone()).or_default();
-        sum.count(held, is_added);
-        sum.gpus = if is_added { sum.gpus - repeated } else { sum.gpus.wrapping_add(repeated) };
-        if *sum == Usage::default() {
-            self.sums.remove(&held.owner);
-        }
-    }
-}
 
 impl Allocation {
     /// Whether this is a server of `Reconcile` that counts towards a quota.

@@ -6,21 +6,24 @@ use std::sync::Arc;
 use bincode::{BorrowDecode, Encode};
 use imbl::OrdMap;
 use portwarden_identity::{Principal, is_user_name};
-use strum::{IntoStaticStr, VariantArray};
 
 use super::claim::Claim;
-use super::clock::TimeLimit;
+use super::clock::{Restart, TimeLimit};
 use super::collections::SmallList;
-use super::extensions::AllocationExtensions;
+use super::extensions::extensions;
+use super::fallback::Fallback;
 use super::formatting::after_colon;
 use super::holder::{Holder, Runner};
-use super::lifecycle::{Collection, Draining, Lifecycle, Marks, Phase, Stop, StopCause, Unhealthy};
+use super::lifecycle::{
+    Cause, Collection, Draining, Lifecycle, Marks, Phase, Stop, StopCause, Unhealthy,
+};
 use super::liveness::{Handle, Liveness};
 use super::names::{
     InstanceName, LeaseId, Millis, PortName, RangeName, Revision, Token, WorkerName,
 };
 use super::owner::Owner;
 use super::worker_spec::GpuShare;
+use crate::levels::{FEATURE_LEVEL_MIN, ROLLOUTS_LEVEL, SERVICES_LEVEL};
 use crate::limits::COLLECT_MAX_MS;
 
 /// The ports and GPUs of one worker that were granted for a [`Claim`].
@@ -72,6 +75,25 @@ pub struct Allocation {
     pub overdue: bool,
 
     pub extensions: AllocationExtensions,
+}
+
+extensions! {
+    /// The later fields of an [`Allocation`]. A rule may set one only if the
+    /// table has its feature level.
+    pub struct AllocationExtensions {
+        1 => restart: Arc<Restart>, since FEATURE_LEVEL_MIN;
+        /// Whether all requests to end have come from the owner or the holder, and none was for
+        /// good, so that the slot keeps its place. The stop mark cannot show this, because it
+        /// stores only one request.
+        2 => is_own_stop: bool, since FEATURE_LEVEL_MIN;
+        /// The time limit that an operator has set for the slot. A restart gets at least this one.
+        3 => operator_time: Millis, since FEATURE_LEVEL_MIN;
+        /// The quota does not count the allocation while its worker is lost (`exemptions.rs`).
+        4 => is_exempt: bool, since SERVICES_LEVEL;
+        /// The cluster clock until which it may exceed a quota (`quota_deadlines.rs`).
+        5 => quota_deadline: Millis, since ROLLOUTS_LEVEL;
+        6 => fallback: Arc<Fallback>, since ROLLOUTS_LEVEL;
+    }
 }
 
 /// The facts about the creation of an allocation. No command changes them.
@@ -412,45 +434,6 @@ pub enum ReleaseReason {
     Forced { reason: String },
     #[error("reclaimed: {reason}")]
     Reclaimed { cause: Cause, reason: String },
-}
-
-/// The reason why the system ended an allocation or made it `Lingering`.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    IntoStaticStr,
-    VariantArray,
-    Encode,
-    BorrowDecode,
-)]
-#[strum(serialize_all = "snake_case")]
-pub enum Cause {
-    /// Another process used one of its ports, and there was no replacement.
-    Conflict,
-    /// Its holder did not confirm it in time.
-    Unconfirmed,
-    /// Its lease expired or was revoked.
-    LeaseEnded,
-    /// The worker's agent saw that the instance had ended.
-    Gone,
-    /// The worker's agent came back in another network namespace of the same boot.
-    NamespaceEnded,
-    /// It was released while its instance may still run.
-    Released,
-}
-
-impl Cause {
-    pub const ALL: &[Cause] = Self::VARIANTS;
-
-    /// The name of the cause in metrics.
-    pub fn name(self) -> &'static str {
-        self.into()
-    }
 }
 
 /// The last change of an allocation. If a client retries the request for it, the table recognises

@@ -13,19 +13,12 @@
 //! Some(7)   1 7 0   from feature level 12   fails to decode it, and so never drops the field
 //! ```
 
-use std::sync::Arc;
+use bincode::error::DecodeError;
 
-use bincode::de::BorrowDecoder;
-use bincode::enc::Encoder;
-use bincode::error::{DecodeError, EncodeError};
-use bincode::{BorrowDecode, Encode};
-
-use super::clock::Restart;
-use super::fallback::Fallback;
 use super::names::Millis;
 use crate::levels::{FEATURE_LEVEL_MIN, ROLLOUTS_LEVEL, SERVICES_LEVEL};
 
-const END_TAG: u8 = 0;
+pub(super) const END_TAG: u8 = 0;
 
 /// Declares a struct of extensions. Each line `TAG => name: Type, since LEVEL;` becomes a field of
 /// the type `Option<Type>`. The tags must be 1, 2, 3 and so on.
@@ -42,44 +35,54 @@ macro_rules! extensions {
             $($(#[$doc])* pub $field: Option<$type>,)*
         }
 
-        const _: () = assert_consecutive(&[$($tag),*]);
+        const _: () = {
+            use bincode::de::BorrowDecoder;
+            use bincode::enc::Encoder;
+            use bincode::error::{DecodeError, EncodeError};
+            use bincode::{BorrowDecode, Encode};
+            use $crate::values::extensions::{END_TAG, assert_consecutive, unexpected_tag};
 
-        impl $name {
-            /// The lowest feature level at which all nodes can decode this value.
-            pub fn feature_level(&self) -> u32 {
-                FEATURE_LEVEL_MIN $(.max(if self.$field.is_some() { $level } else { 0 }))*
-            }
-        }
+            assert_consecutive(&[$($tag),*]);
 
-        impl Encode for $name {
-            fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
-                $(if let Some(value) = &self.$field {
-                    u8::encode(&$tag, encoder)?;
-                    value.encode(encoder)?;
-                })*
-                END_TAG.encode(encoder)
-            }
-        }
-
-        impl<'de, Context> BorrowDecode<'de, Context> for $name {
-            fn borrow_decode<D: BorrowDecoder<'de, Context = Context>>(
-                decoder: &mut D,
-            ) -> Result<Self, DecodeError> {
-                let tag = u8::borrow_decode(decoder)?;
-                $(let ($field, tag) = if tag == $tag {
-                    (Some(BorrowDecode::borrow_decode(decoder)?), u8::borrow_decode(decoder)?)
-                } else {
-                    (None, tag)
-                };)*
-
-                if tag != END_TAG {
-                    return Err(unexpected_tag(stringify!($name), tag));
+            impl $name {
+                /// The lowest feature level at which all nodes can decode this value.
+                pub fn feature_level(&self) -> u32 {
+                    $crate::levels::FEATURE_LEVEL_MIN
+                        $(.max(if self.$field.is_some() { $level } else { 0 }))*
                 }
-                Ok($name { $($field),* })
             }
-        }
+
+            impl Encode for $name {
+                fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+                    $(if let Some(value) = &self.$field {
+                        u8::encode(&$tag, encoder)?;
+                        value.encode(encoder)?;
+                    })*
+                    END_TAG.encode(encoder)
+                }
+            }
+
+            impl<'de, Context> BorrowDecode<'de, Context> for $name {
+                fn borrow_decode<D: BorrowDecoder<'de, Context = Context>>(
+                    decoder: &mut D,
+                ) -> Result<Self, DecodeError> {
+                    let tag = u8::borrow_decode(decoder)?;
+                    $(let ($field, tag) = if tag == $tag {
+                        (Some(BorrowDecode::borrow_decode(decoder)?), u8::borrow_decode(decoder)?)
+                    } else {
+                        (None, tag)
+                    };)*
+
+                    if tag != END_TAG {
+                        return Err(unexpected_tag(stringify!($name), tag));
+                    }
+                    Ok($name { $($field),* })
+                }
+            }
+        };
     };
 }
+pub(super) use extensions;
 
 extensions! {
     /// The later fields of a [`Claim`](crate::Claim).
@@ -103,25 +106,6 @@ extensions! {
 }
 
 extensions! {
-    /// The later fields of an [`Allocation`](crate::Allocation). A rule may set one only if the
-    /// table has its feature level.
-    pub struct AllocationExtensions {
-        1 => restart: Arc<Restart>, since FEATURE_LEVEL_MIN;
-        /// Whether all requests to end have come from the owner or the holder, and none was for
-        /// good, so that the slot keeps its place. The stop mark cannot show this, because it
-        /// stores only one request.
-        2 => is_own_stop: bool, since FEATURE_LEVEL_MIN;
-        /// The time limit that an operator has set for the slot. A restart gets at least this one.
-        3 => operator_time: Millis, since FEATURE_LEVEL_MIN;
-        /// The quota does not count the allocation while its worker is lost (`exemptions.rs`).
-        4 => is_exempt: bool, since SERVICES_LEVEL;
-        /// The cluster clock until which it may exceed a quota (`quota_deadlines.rs`).
-        5 => quota_deadline: Millis, since ROLLOUTS_LEVEL;
-        6 => fallback: Arc<Fallback>, since ROLLOUTS_LEVEL;
-    }
-}
-
-extensions! {
     /// The later fields of a [`WorkerSpec`](crate::WorkerSpec) and its GPUs. A patch has the same
     /// ones.
     pub struct WorkerExtensions {}
@@ -133,7 +117,7 @@ extensions! {
     pub struct QuotaExtensions {}
 }
 
-const fn assert_consecutive(tags: &[u8]) {
+pub(super) const fn assert_consecutive(tags: &[u8]) {
     let mut i = 0;
     while i < tags.len() {
         assert!(tags[i] as usize == i + 1, "the tags must be 1, 2, 3 and so on");
@@ -141,7 +125,7 @@ const fn assert_consecutive(tags: &[u8]) {
     }
 }
 
-fn unexpected_tag(name: &str, tag: u8) -> DecodeError {
+pub(super) fn unexpected_tag(name: &str, tag: u8) -> DecodeError {
     DecodeError::OtherString(format!(
         "{name} has the unexpected field {tag}, which a newer build may have written"
     ))
@@ -150,6 +134,7 @@ fn unexpected_tag(name: &str, tag: u8) -> DecodeError {
 #[cfg(test)]
 mod tests {
     use bincode::config::standard;
+    use bincode::{BorrowDecode, Encode};
 
     use super::*;
 

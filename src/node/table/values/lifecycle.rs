@@ -27,9 +27,8 @@
 use std::sync::Arc;
 
 use bincode::{BorrowDecode, Encode};
-use strum::IntoStaticStr;
+use strum::{IntoStaticStr, VariantArray};
 
-use super::allocation::Cause;
 use super::holder::Runner;
 use super::liveness::Liveness;
 use super::names::{LeaseId, Millis};
@@ -191,6 +190,45 @@ pub enum StopCause {
 }
 
 impl StopCause {
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// The reason why the system ended an allocation or made it `Lingering`.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    IntoStaticStr,
+    VariantArray,
+    Encode,
+    BorrowDecode,
+)]
+#[strum(serialize_all = "snake_case")]
+pub enum Cause {
+    /// Another process used one of its ports, and there was no replacement.
+    Conflict,
+    /// Its holder did not confirm it in time.
+    Unconfirmed,
+    /// Its lease expired or was revoked.
+    LeaseEnded,
+    /// The worker's agent saw that the instance had ended.
+    Gone,
+    /// The worker's agent came back in another network namespace of the same boot.
+    NamespaceEnded,
+    /// It was released while its instance may still run.
+    Released,
+}
+
+impl Cause {
+    pub const ALL: &[Cause] = Self::VARIANTS;
+
+    /// The name of the cause in metrics.
     pub fn name(self) -> &'static str {
         self.into()
     }

@@ -6,10 +6,9 @@ use std::sync::Arc;
 
 use bincode::{BorrowDecode, Encode};
 
-use super::allocation::{Allocation, HeldGpu};
+use super::allocation::{Allocation, AllocationExtensions, HeldGpu};
 use super::claim::Claim;
 use super::clock::{Restart, TimeLimit};
-use super::extensions::AllocationExtensions;
 use super::fallback::Fallback;
 use super::names::{InstanceName, Millis};
 use super::owner::Owner;
