@@ -32,6 +32,7 @@ pub(crate) mod quotas;
 mod ranks;
 pub(crate) mod recent_settings;
 mod server_quota;
+mod server_usage;
 pub(crate) mod servers;
 pub(crate) mod service_records;
 mod shared_ports;
