@@ -17,10 +17,11 @@ from portwarden_client import Client
 from proxy import TEMPLATE, TRACING, start_nginx
 
 NODES = {"node1": "10.0.0.2", "node2": "10.0.0.3", "node3": "10.0.0.4"}
-MACHINES = {**NODES, **WORKERS}
 # The longest recovery is a rollout to all servers.
 RECOVERY_TIMEOUT = 600 if LLAMA_DIR else 240
 UPSTREAMS = Path("/etc/nginx/conf.d/llm.conf")
+# The rules of nftables that keep a worker from reaching the nodes.
+CUT = "table ip cut { chain out { type filter hook output priority 0; tcp dport 7601 drop; }; }"
 
 # After SIGUSR1, the server loads a model that never arrives. So it listens, and responds with 503.
 SERVE = """
@@ -60,16 +61,20 @@ class Deployment:
     The replicas and each `run` are the Unix user alice, at the socket of their machine.
     """
 
-    def __init__(self, machine: Machine, count: int = 10) -> None:
+    workers = WORKERS
+
+    def __init__(self, machine: Machine, count: int = 10, **settings: object) -> None:
         self.machine = machine
+        self.addresses = {**NODES, **self.workers}
         self.ups: dict[str, subprocess.Popen[bytes]] = {}
         self._install_server()
-        fleet.create_network(machine, MACHINES)
+        fleet.create_network(machine, self.addresses)
         self._start_cluster()
         machine.callback(machine.run, "tail -n 30 servers.log || true", "alice")
 
         self.service = json.loads((ROOT / "examples/service.json").read_text())
-        self.configure(name="alice/llm", count=count, command=["serve", "{address}", "{port}"])
+        command = ["serve", "{address}", "{port}"]
+        self.configure(name="alice/llm", count=count, command=command, **settings)
         machine.stand_in("ssh", SSH)
         self.start_replicas()
 
@@ -100,12 +105,12 @@ class Deployment:
         self.start_up("node1")
         self._wait_for_up("node1")
         self.machine.run(CREDENTIALS)
-        for name in list(MACHINES)[1:]:
+        for name in list(self.addresses)[1:]:
             role = "node" if name in NODES else "worker"
             self.start_up(name, f"--join {NODES['node1']} --join-token-file /run/{role}.token")
             self._wait_for_up(name)
 
-        for worker in WORKERS:
+        for worker in self.workers:
             fleet.boot(self.machine, worker)
             self.command(f"worker apply {worker} --gpu memory=20GiB,uuid=GPU-{worker}")
         endpoints = [f"{address}:7601" for address in NODES.values()]
@@ -119,9 +124,9 @@ class Deployment:
             flags += " --worker-lost-after 15s"
         self.machine.run(f"ip link set {name} up")
         self.ups[name] = self.machine.start(
-            f"ip netns exec {name} portwarden-node up --worker {name} --address {MACHINES[name]}"
-            f" --data-dir /run/{name} --client-config /etc/portwarden/client.toml {flags}"
-            f" >{name}.out"
+            f"ip netns exec {name} portwarden-node up --worker {name}"
+            f" --address {self.addresses[name]} --data-dir /run/{name}"
+            f" --client-config /etc/portwarden/client.toml {flags} >{name}.out"
         )
         self.machine.callback(self.ups[name].kill)
 
@@ -154,7 +159,7 @@ class Deployment:
 
     def wait_for_workers(self, phase: str) -> None:
         def phases() -> set[str]:
-            return {worker.phase for worker in self.pw.workers() if worker.name in WORKERS}
+            return {worker.phase for worker in self.pw.workers() if worker.name in self.workers}
 
         wait_for(lambda: phases() == {phase}, phase, RECOVERY_TIMEOUT, interval=0.5)
 
@@ -196,7 +201,7 @@ class Deployment:
             return False
 
         granted = sorted(Server(held.name, f"{held.address}:{held.port()}") for held in allocations)
-        return granted == sorted(self.listed()) == sorted(fleet.servers(*WORKERS).values())
+        return granted == sorted(self.listed()) == sorted(fleet.servers(*self.workers).values())
 
     def converge(self, min_listed: int = 0) -> None:
         def check() -> bool:

@@ -123,7 +123,7 @@ def servers(*workers: str) -> dict[int, Server]:
     found = {}
     for pid, words in processes(*workers).items():
         if Path(words[0]).name in ("python3", "llama-server") and (name := instance_name(pid)):
-            address = next(word for word in words if word in WORKERS.values())
+            address = next(word for word in words if word.startswith("10.0.0."))
             port = next(word for word in words if word.isdecimal())
             found[pid] = Server(name, f"{address}:{port}")
     return found
