@@ -16,8 +16,8 @@ use std::ops::RangeInclusive;
 use portwarden_probes::gpus::DriverError;
 use portwarden_probes::loopback::{Listeners, Reach};
 use portwarden_probes::sockets::SocketState;
-use portwarden_probes::{LocalPorts, MASTER_PORT, SampleRequest, Seen};
-use portwarden_proto::v1;
+use portwarden_probes::{LocalPorts, SampleRequest, Seen};
+use portwarden_proto::{MASTER_PORT, v1};
 use prost::Message as _;
 
 use super::gpu_report::GpuReport;
@@ -307,8 +307,9 @@ fn drift_of_held_port(
     listeners: &Listeners<'_>,
 ) -> Option<v1::Drift> {
     let closed = |detail: String| {
-        let bound = allocation.phase() == v1::Phase::Bound;
-        bound.then(|| drift_entry(v1::DriftKind::BoundButClosed, &allocation.name, number, detail))
+        let must_listen = allocation.phase() == v1::Phase::Bound && !allocation.is_further_rank();
+        must_listen
+            .then(|| drift_entry(v1::DriftKind::BoundButClosed, &allocation.name, number, detail))
     };
     let Some(port) = port else {
         // A hold has a lease only while a program of `run` serves in it.
@@ -660,6 +661,17 @@ mod tests {
                 (OpenButUnknown, "", 20007)
             ]
         );
+    }
+
+    #[test]
+    fn only_rank_0_of_a_server_must_open_its_port() {
+        let rank = |name, number, port| v1::Allocation {
+            rank: Some(v1::Rank { number, nodes: 2, ..Default::default() }),
+            ..held(name, v1::Phase::Bound, &[port], 50)
+        };
+        let view = view([rank("a", 0, 20001), rank("b", 1, 20002)]);
+        let seen = Seen { processes: [process(50, 1)].into_iter().collect(), ..Seen::default() };
+        assert_eq!(kinds(&report_of(&view, &seen)), [(BoundButClosed, "a", 20001)]);
     }
 
     /// Field failure llama.cpp-20963: with SO_REUSEPORT, a second server shared a port and answered

@@ -86,10 +86,6 @@ pub use self::runner::{local_process, own_process, own_runner};
 pub use self::shown_grants::{ShownGrant, ShownGrants};
 use self::sockets::{Socket, SocketState};
 
-/// The name of the rendezvous port of a job on several machines. Its program may open that port
-/// late, or never.
-pub const MASTER_PORT: &str = "master";
-
 /// The ports and liveness handles to look at in one sample.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SampleRequest {

@@ -368,9 +368,15 @@ impl Acquirer {
             };
             held
         } else {
-            client
-                .collect(allocation, lease.id(), v1::Runner { has_container, ..machine.runner()? })
-                .await?
+            let request = v1::CollectRequest {
+                name: allocation.name.clone(),
+                token: allocation.token,
+                lease: lease.id(),
+                runner: Some(v1::Runner { has_container, ..machine.runner()? }),
+                as_rank: allocation.rank.is_some(),
+                ports_final: false,
+            };
+            client.collect_with(request).await?
         };
 
         if !keeper.wait_until_renewed(lease).await {
@@ -385,6 +391,7 @@ impl Acquirer {
             requested_at,
             held,
             has_agent,
+            position: None,
             gang: None,
         }))
     }

@@ -82,7 +82,7 @@ impl Drain {
 }
 
 /// Unlists the instance, and retries while the cluster is unreachable. An allocation without ports
-/// is never listed.
+/// is never listed, but a rank takes its whole server off the list.
 async fn unlist(client: Client, held: v1::Allocation) {
     // The lookup finds the current token after a restore.
     let attempt = async || match find_again(&client, &held).await? {
@@ -91,7 +91,7 @@ async fn unlist(client: Client, held: v1::Allocation) {
         }
         None => Ok(()),
     };
-    while !held.ports.is_empty()
+    while (!held.ports.is_empty() || held.rank.is_some())
         && let Err(error) = attempt().await
         && !matches!(error, ClientError::Refused(_))
     {

@@ -39,6 +39,8 @@ pub enum RunError {
          --start-timeout and --ready"
     )]
     NotHealthy { check: String, within: Duration },
+    #[error("started no program, because another rank of the server was not ready in {within:?}")]
+    RanksMissing { within: Duration },
     #[error(
         "the lease could not be kept alive, or the allocation was not confirmed in time; the \
          program must not run, because the cluster then reuses the ports of a worker without an \

@@ -3,14 +3,15 @@
 //! The scheduler may start several processes for one grant, or start one too late. So a process
 //! that cannot use the grant leaves it unchanged, and never requests another one.
 
-use portwarden_proto::v1;
 use portwarden_proto::v1::port_request::Ports;
+use portwarden_proto::{MASTER_PORT, v1};
 
 use super::acquire::Acquirer;
 use super::error::RunError;
 use super::health::Probe;
 use super::holder::Grant;
 use super::monitor::claim_of;
+use super::server_rank;
 use super::spec::JobSpec;
 
 /// Collects the grant with the name of the job and this token. The job gets a claim that describes
@@ -35,6 +36,7 @@ pub async fn collect(
         request.ports = Some(Ports::Count(1));
     }
     job.grant.claim.ports.dedup();
+    server_rank::adapt_job(job, &allocation);
 
     check(&allocation, job, token).map_err(unusable)?;
 
@@ -55,7 +57,8 @@ fn check(allocation: &v1::Allocation, job: &JobSpec, token: u64) -> Result<(), S
     if !allocation.is_handover() {
         return Err("its claim is not for a handover; see `portwarden allocate --handover`".into());
     }
-    if Probe::of(job).is_some() && allocation.ports.is_empty() {
+    let is_for_clients = |port: &v1::Port| allocation.rank.is_none() || port.name != MASTER_PORT;
+    if Probe::of(job).is_some() && !allocation.ports.iter().any(is_for_clients) {
         return Err("it has no port for --ready; request one in its claim".into());
     }
     job.check_commands()

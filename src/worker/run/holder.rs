@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use portwarden_client::{Client, ClientError, Holding, Keeper, LeaseStatus};
 use portwarden_probes::loopback;
-use portwarden_proto::v1;
+use portwarden_proto::{MASTER_PORT, v1};
 use portwarden_util::RepeatedWarning;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -33,7 +33,7 @@ use super::error::RunError;
 use super::gang::Membership;
 use super::monitor::{Monitor, stop_reason};
 use super::ports::{self, probe_ports};
-use super::ranks::MASTER_PORT;
+use super::position::Position;
 use super::spec::{JobSpec, OnLeaseLost};
 
 /// Pause between two attempts to confirm the allocation.
@@ -65,6 +65,7 @@ pub struct Grant {
     pub(super) held: v1::Allocation,
     /// Whether the worker has an agent.
     pub(super) has_agent: bool,
+    pub(super) position: Option<Position>,
     pub(super) gang: Option<Membership>,
 }
 
@@ -80,8 +81,8 @@ impl Grant {
     }
 
     /// Makes the program of this grant a rank of a gang.
-    pub fn join(self, gang: Membership) -> Grant {
-        Grant { gang: Some(gang), ..self }
+    pub fn join(self, position: Position, gang: Membership) -> Grant {
+        Grant { position: Some(position), gang: Some(gang), ..self }
     }
 
     /// Gives up a grant in which no program was started. A hold stays. If the release fails, the
@@ -110,6 +111,9 @@ pub struct Holder {
     /// The loopback ports to record before each confirmation.
     pub loopback_ports: Vec<u32>,
     pub deadlines: Deadlines,
+    /// Set for a rank of a job or a server, whose ports can then no longer change.
+    pub position: Option<Position>,
+    /// Set for a rank of a job.
     pub gang: Option<Membership>,
     /// [`Monitor`] signals that the cluster was restored from a backup, which may lack the
     /// confirmation.
@@ -118,7 +122,7 @@ pub struct Holder {
 
 impl Holder {
     pub fn new(client: Client, grant: Grant, on_lease_lost: OnLeaseLost) -> Self {
-        let Grant { keeper, lease, requested_at, held, gang, .. } = grant;
+        let Grant { keeper, lease, requested_at, held, position, gang, .. } = grant;
         let deadlines = Deadlines::default();
         deadlines.observe(&held);
         Holder {
@@ -130,6 +134,7 @@ impl Holder {
             held,
             loopback_ports: Vec::new(),
             deadlines,
+            position,
             gang,
             restored: Arc::default(),
         }
@@ -332,7 +337,7 @@ impl Holder {
     /// port late, or never.
     pub fn awaited(&self) -> v1::Allocation {
         let mut held = self.held.clone();
-        held.ports.retain(|port| self.gang.is_none() || port.name != MASTER_PORT);
+        held.ports.retain(|port| self.position.is_none() || port.name != MASTER_PORT);
         held
     }
 
@@ -512,7 +517,15 @@ mod tests {
         held: v1::Allocation,
     ) -> Holder {
         let requested_at = keeper.now();
-        let grant = Grant { keeper, lease, requested_at, held, has_agent: true, gang: None };
+        let grant = Grant {
+            keeper,
+            lease,
+            requested_at,
+            held,
+            has_agent: true,
+            position: None,
+            gang: None,
+        };
         Holder::new(client.clone(), grant, OnLeaseLost::Keep)
     }
 

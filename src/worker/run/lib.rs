@@ -30,7 +30,8 @@
 //! - Another process has waited for the allocation: step 1 is only [`Acquirer::collect`].
 //! - A scheduler has requested the allocation, and names it with `--grant`: see [`handover`].
 //! - The caller has a hold with the name of the job: the program runs in it ([`reuse`]).
-//! - The program is one rank of a job on several machines: see [`gang`].
+//! - The program is one rank of a job on several machines: see [`gang`] and [`position`].
+//! - The grant is one rank of a server on several machines: see [`server_rank`].
 //! - The lease is lost: see [`holder`].
 //! - `run` itself is killed: the kernel kills the program, and its process group if it has its own
 //!   ([`kill_switch`]). The agent finds other survivors by their environment, and the allocation
@@ -63,11 +64,13 @@ mod memory;
 mod monitor;
 mod notice;
 mod ports;
+mod position;
 mod program;
 mod ranks;
 mod readiness;
 mod remains;
 mod reuse;
+mod server_rank;
 mod shell;
 pub mod signals;
 mod spec;
@@ -98,10 +101,11 @@ pub use self::holder::Grant;
 use self::holder::Holder;
 pub use self::inherited::inherited_variables;
 pub use self::machine::{Machine, ThisMachine, check_host, host};
+pub use self::position::Position;
 pub use self::program::{
     check_executable, names_cidfile, replace as replace_placeholders, summary, tunnel_advice,
 };
-pub use self::ranks::{MASTER_PORT, rank_name, rank_of, split_rank};
+pub use self::ranks::{rank_name, rank_of, split_rank};
 pub use self::remains::Remains;
 pub use self::shell::Word;
 use self::signals::{Received, Sender, Signals, raise_with_default_action};

@@ -8,7 +8,6 @@
 //! alice/train.rank1  4 GPUs
 //! ```
 
-pub use portwarden_probes::MASTER_PORT;
 use portwarden_proto::{RANK_INFIX, RANK_LABEL, v1};
 
 /// The name of a rank in the cluster. The first one has the name of the job.
@@ -23,8 +22,13 @@ pub fn split_rank(name: &str) -> (&str, u32) {
     split.filter(|(job, rank)| rank_name(job, *rank) == name).unwrap_or((name, 0))
 }
 
-/// The name of the job and the rank of an allocation. `None` if the job has no `--nodes`.
+/// The name of the job and the rank of an allocation. `None` if it is no job with `--nodes`.
 pub fn rank_of(held: &v1::Allocation) -> Option<(&str, u32)> {
+    // The ranks of a server have the label too, but other names.
+    if held.rank.is_some() {
+        return None;
+    }
+
     let rank = held.labels.get(RANK_LABEL)?.parse().ok()?;
     Some((if rank == 0 { &held.name } else { split_rank(&held.name).0 }, rank))
 }

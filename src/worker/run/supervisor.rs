@@ -34,8 +34,9 @@ use super::monitor::stop_reason;
 use super::notice::{Notice, STOP_FILE_VARIABLE};
 use super::ports::{self, Conflict, probe_ports};
 use super::readiness::{ReadinessCheck, Stage};
+use super::server_rank::{ServerRank, longest_stop_delay};
 use super::torchrun_port::TorchrunPort;
-use super::{JobSpec, RunError, SUMMARY_TARGET, program};
+use super::{JobSpec, RunError, SUMMARY_TARGET, program, unless_signalled};
 use crate::child::{ChildEvent, Program};
 use crate::signals::{Received, Signals};
 
@@ -109,12 +110,16 @@ impl<'a> Supervisor<'a> {
     /// Runs the program and returns its exit code. Afterwards none of its processes is left, or
     /// `processes_left` is set.
     pub async fn supervise(&mut self, holder: &mut Holder) -> Result<u8, RunError> {
+        if let Some(rank) = ServerRank::of(&holder.client, &holder.held) {
+            unless_signalled(join_server(&rank, self.job, holder), self.signals).await?;
+        }
+
         let (client, held) = (holder.client.clone(), holder.held.clone());
         self.variables.extend(torchrun_timeout(&client, &held, self.job.stop_grace).await);
 
-        // A gang has a granted port for torchrun.
+        // A rank has a granted port for torchrun.
         let torchrun_port =
-            if holder.gang.is_some() { None } else { TorchrunPort::reserve_for(self.job) };
+            if holder.position.is_some() { None } else { TorchrunPort::reserve_for(self.job) };
         if let Some(port) = &torchrun_port {
             self.variables.extend(port.variables());
         }
@@ -126,6 +131,10 @@ impl<'a> Supervisor<'a> {
             holder.held = held.clone();
             let conflict = match self.attempt(holder).await? {
                 Ok(code) => return Ok(StartAttempt::Started(code)),
+                // The cluster replaces the whole server.
+                Err(Conflict { port, why, .. }) if held.rank.is_some() => {
+                    return Err(RunError::Gone(format!("port {port} is in use: {why}")));
+                }
                 Err(conflict) => conflict,
             };
 
@@ -146,7 +155,7 @@ impl<'a> Supervisor<'a> {
         let (client, held) = (holder.client.clone(), holder.held.clone());
         let lost = holder.wait_until_lost();
         let has_container = self.job.contained.is_some();
-        let is_settled = holder.gang.is_some();
+        let is_settled = holder.position.is_some();
         let prepare = async {
             let (mut probed, enforced) =
                 ports::prepare_start(&client, self.job, &held, &self.replaced).await?;
@@ -264,7 +273,8 @@ impl<'a> Supervisor<'a> {
 
     /// Forwards signals until the program has ended or is suspended, or SIGTERM is due.
     async fn wait_for_stop_delay(&mut self, child: &mut Running, holder: &mut Holder) {
-        let mut delay = self.drain.delay_left().unwrap_or(self.job.stop_delay);
+        let longest = longest_stop_delay(self.job, &holder.held);
+        let mut delay = self.drain.delay_left().unwrap_or(longest);
         if delay.is_zero() || child.has_ended() {
             return;
         }
@@ -272,8 +282,18 @@ impl<'a> Supervisor<'a> {
         if let Some(grace) = holder.deadlines.grace() {
             delay = delay.min(grace * TERM_PERCENT / 100);
         }
-        info!(target: SUMMARY_TARGET, "the program has the notice to stop; SIGTERM follows in \
+        let further_rank =
+            ServerRank::of(&holder.client, &holder.held).filter(|_| holder.held.is_further_rank());
+        let when = if further_rank.is_some() { "after the end of rank 0, or in" } else { "in" };
+        info!(target: SUMMARY_TARGET, "the program has the notice to stop; SIGTERM follows {when} \
                                        {delay:?}");
+
+        // Rank 0 may still have open requests if it has only lost contact with the cluster.
+        let shortest = sleep(self.job.stop_delay);
+        let end_of_first = OptionFuture::from(further_rank.map(async |rank| {
+            shortest.await;
+            rank.wait_for_end_of_first().await;
+        }));
 
         // A grace can also begin during the delay.
         let half_of_grace = holder.wait_for_grace(TERM_PERCENT);
@@ -281,6 +301,7 @@ impl<'a> Supervisor<'a> {
             _ = self.next_event(child) => {}
             () = holder.wait_until_ending() => {}
             () = half_of_grace => {}
+            Some(()) = end_of_first => {}
             () = sleep(delay) => {}
         }
     }
@@ -292,7 +313,8 @@ impl<'a> Supervisor<'a> {
         indexes: Indexes,
     ) -> Result<Running, RunError> {
         // The agent applies the grace instead if the stop has one.
-        let stop_within = self.job.stop_delay + self.job.stop_grace.unwrap_or(STOP_TIMEOUT);
+        let stop_within = longest_stop_delay(self.job, &holder.held)
+            + self.job.stop_grace.unwrap_or(STOP_TIMEOUT);
         let settings = JobSettings { stop_within, has_container: self.job.contained.is_some() };
         let entry = Arc::new(Call::new(&holder.held, Action::Enter(settings))?);
         match (self.start(holder, indexes, Some(entry.clone())), entry.response()) {
@@ -342,8 +364,8 @@ impl<'a> Supervisor<'a> {
         info!(program = program::display(command), "starting the program");
 
         let make = |cidfile: Option<&Path>| {
-            let mut program = match &holder.gang {
-                Some(gang) => gang.program(self.job, &holder.held, cidfile, indexes),
+            let mut program = match &holder.position {
+                Some(position) => position.program(self.job, &holder.held, cidfile, indexes),
                 None => {
                     program::program(command, &holder.held, cidfile, *all_gpus_visible, indexes)
                 }
@@ -443,7 +465,7 @@ impl<'a> Supervisor<'a> {
         child: &mut Running,
         holder: &mut Holder,
     ) -> Result<u8, RunError> {
-        self.drain.delay = self.job.stop_delay;
+        self.drain.delay = longest_stop_delay(self.job, &holder.held);
         let liveness = child.liveness();
         let liveness = liveness
             .inspect_err(|why| warn!("{why}; the agent can only watch the ports of the program"))
@@ -635,6 +657,24 @@ impl<'a> Supervisor<'a> {
     }
 }
 
+/// Replaces the ports of a rank that are in use, and waits for the other ranks of its server.
+async fn join_server(
+    rank: &ServerRank,
+    job: &JobSpec,
+    holder: &mut Holder,
+) -> Result<(), RunError> {
+    ports::settle(&holder.client, job, &mut holder.held).await?;
+
+    let (held, lost) = (holder.held.clone(), holder.wait_until_lost());
+    let position = tokio::select! {
+        position = rank.meet(job, &held) => position?,
+        () = holder.wait_until_ending() => return Err(RunError::LeaseEnds),
+        lost = lost => return Err(lost),
+    };
+    holder.position = Some(position);
+    Ok(())
+}
+
 /// Corrects the outcome of a program that has ended at about the time of a stop.
 async fn settle_race_with_stop(
     child: &mut Running,
@@ -688,6 +728,13 @@ async fn replace_handle(
 
 /// Confirms the allocation, then keeps it until the program must stop.
 async fn confirm_and_keep(holder: &mut Holder, liveness: Option<v1::Liveness>) -> RunError {
+    if let Some(rank) = ServerRank::of(&holder.client, &holder.held) {
+        tokio::select! {
+            () = rank.wait_until_confirmable() => {}
+            () = holder.wait_until_ending() => return RunError::LeaseEnds,
+        }
+    }
+
     if let Err(lost) = holder.confirm(liveness.clone()).await {
         return lost;
     }

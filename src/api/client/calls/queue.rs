@@ -65,7 +65,16 @@ impl Client {
     ) -> Result<v1::Allocation> {
         let name = held.name.clone();
         let (token, runner) = (held.token, Some(runner));
-        let request = v1::CollectRequest { name, token, lease, runner, ..Default::default() };
+        self.collect_with(v1::CollectRequest { name, token, lease, runner, ..Default::default() })
+            .await
+    }
+
+    /// Like [`Client::collect`], with the fields that a rank of a server needs.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::collect`].
+    pub async fn collect_with(&self, request: v1::CollectRequest) -> Result<v1::Allocation> {
         Ok(self.call(methods::COLLECT, request).await?.allocation.unwrap_or_default())
     }
 

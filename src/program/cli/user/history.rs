@@ -192,8 +192,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 /// mark has ended them too, although their programs may have exited with 0.
 fn share_stops(records: &mut [v1::HistoryRecord]) {
     let attempt = |rank: &v1::HistoryRecord| (rank.token, rank.uid.clone());
-    let ranks =
-        records.iter_mut().filter(|record| record.labels.contains_key(RANK_LABEL)).collect_vec();
+    // The cluster marks the ranks of a server itself. The one without a mark has failed.
+    let is_rank_of_job = |labels: &BTreeMap<String, String>| {
+        labels.contains_key(RANK_LABEL) && !labels.contains_key("portwarden/service")
+    };
+    let ranks = records.iter_mut().filter(|record| is_rank_of_job(&record.labels)).collect_vec();
     let stops: BTreeMap<_, _> =
         ranks.iter().filter_map(|rank| Some((attempt(rank), rank.stop.clone()?))).collect();
 

@@ -18,7 +18,7 @@ use portwarden_client::Client;
 use portwarden_daemon::logging::{LogFormat, log_to_stderr};
 use portwarden_jobs::{JobError, LogSettings, Plan, Spec, free_elsewhere, run_attached};
 use portwarden_proto::v1::claim::Placement;
-use portwarden_proto::{PRIVATE_LABEL, RANK_LABEL, v1};
+use portwarden_proto::{MASTER_PORT, PRIVATE_LABEL, RANK_LABEL, v1};
 use portwarden_run::{
     self as run, ContainerSource, GrantSpec, JobSpec, OnLeaseLost, Ready, RunError,
 };
@@ -119,6 +119,9 @@ NPROC_PER_NODE, also with torchrun's prefix PET_, and as placeholders such as
 {node_rank}. If one rank fails or is stopped, all stop, and the exit code is
 that of the first failure. Each line of output begins with its rank. No rank has
 a terminal, and only the first has stdin.
+
+A --grant that is a rank of a server gets the same variables, but its own
+{port}. Only rank 0 has --ready and --listens, and it gets SIGTERM first.
 
 A container needs {cidfile}, --container or --cgroup, so that the allocation is
 held until it has ended. `run` refuses a command of docker, podman or nerdctl
@@ -533,9 +536,9 @@ fn prepare_gang(claim: &mut v1::Claim, nodes: u32) -> anyhow::Result<()> {
             "--nodes {nodes} needs {nodes} workers, and --worker {worker} names one; use --selector"
         )));
     }
-    if !claim.ports.iter().any(|port| port.name == run::MASTER_PORT) {
+    if !claim.ports.iter().any(|port| port.name == MASTER_PORT) {
         claim.ports.push(v1::PortRequest {
-            name: run::MASTER_PORT.into(),
+            name: MASTER_PORT.into(),
             ports: Some(v1::port_request::Ports::Count(1)),
             ..Default::default()
         });
@@ -627,6 +630,7 @@ pub(crate) fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
         | RunError::UnusableGrant { .. } => conflict(text),
         RunError::NotListening { .. }
         | RunError::NotHealthy { .. }
+        | RunError::RanksMissing { .. }
         | RunError::PortClosing { .. }
         | RunError::LeaseEnds
         | RunError::PlaceLost

@@ -17,7 +17,8 @@ use portwarden_client::Client;
 use portwarden_proto::v1;
 use portwarden_run::signals::{Signals, TERMINATING};
 use portwarden_run::{
-    Grant, Halt, Machine as _, Membership, ThisMachine, rank_name, rank_of, unless_signalled,
+    Grant, Halt, Machine as _, Membership, Position, ThisMachine, rank_name, rank_of,
+    unless_signalled,
 };
 use portwarden_util::{RepeatedWarning, spawn_blocking};
 use rustix::process::{Signal, getpid, kill_process};
@@ -141,7 +142,9 @@ impl RankRunner {
             grant.give_back(client).await;
             return Ok(None);
         };
-        Ok(Some(grant.join(self.connect(start, submission.spec.is_attached))))
+        let Start { address, ports, .. } = start.clone();
+        let position = Position { rank: self.number, count: self.count, address, ports };
+        Ok(Some(grant.join(position, self.connect(start, submission.spec.is_attached))))
     }
 
     /// Begins step 3.
@@ -169,8 +172,7 @@ impl RankRunner {
             }
         });
 
-        let Start { address, ports, .. } = start.clone();
-        Membership { rank, count: self.count, address, ports, halt, find_halt, on_failure }
+        Membership { halt, find_halt, on_failure }
     }
 
     /// Waits until the record has changed, or until this is the first rank and can change it.

@@ -9,8 +9,7 @@ use std::io;
 use std::time::Duration;
 
 use portwarden_probes::sockets::{SocketState, sockets};
-use portwarden_proto::v1;
-use portwarden_run::MASTER_PORT;
+use portwarden_proto::{MASTER_PORT, v1};
 use portwarden_util::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
