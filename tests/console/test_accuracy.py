@@ -11,7 +11,18 @@ from subprocess import check_call, check_output
 import pytest
 from nodes import BINARY, Cluster, running
 from playwright.sync_api import Locator, Page, expect
-from steps import allocate, ask, confirm, register, release, start_service, tile, visit, waiting
+from steps import (
+    allocate,
+    ask,
+    confirm,
+    post,
+    register,
+    release,
+    start_service,
+    tile,
+    visit,
+    waiting,
+)
 
 
 @pytest.fixture(scope="module")
@@ -192,6 +203,25 @@ def test_ports_of_a_server_are_separate(page: Page, link: str, cluster: Cluster)
     visit(page, link, "service?name=rerank")
     cell = page.locator("td[data-title=Ports]")
     expect(cell).to_have_text(re.compile(f"^{first}(\u2013|, ){second}$"))
+
+
+def test_server_with_ranks_has_one_row(page: Page, link: str, cluster: Cluster) -> None:
+    for worker in "rack1", "rack2":
+        register(cluster, worker, "GB300")
+    claim = {"nodes": 2, "gpus": {"count": 1, "exclusive": True, "models": ["GB300"]}}
+    request = {"service": "large", "count": 1, "version": "v1", "claim": claim}
+    first, second = post(page, cluster, "Allocator/Reconcile", request)["toStart"]
+
+    visit(page, link, "service?name=large")
+    expect(tile(page, "Ready")).to_contain_text(re.compile("0 of 1.*2 ranks each"))
+    expect(page.locator("td[data-title=Name]")).to_have_text([first["name"]])
+    expect(page.locator("td[data-title=Worker] a")).to_have_text(
+        [first["worker"], second["worker"]]
+    )
+
+    page.get_by_role("link", name="rank 1", exact=True).click()
+    expect(page.get_by_role("heading", level=1)).to_contain_text(second["name"])
+    expect(page.get_by_role("link", name=first["name"])).to_be_visible()
 
 
 def test_bar_of_a_server_names_its_service(page: Page, link: str, cluster: Cluster) -> None:

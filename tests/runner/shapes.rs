@@ -69,6 +69,7 @@ pub fn allocation() -> Value {
         "first_token": "number", "loopback_ports": ["number"],
         "holder": "object?", "runner": "object?", "supervised": "bool", "lease_ended": "bool",
         "confirmed": "bool", "state": "string", "fills_slot": "bool", "discovery": "string",
+        "rank": "object?",
     });
     shape.as_object_mut().unwrap().append(more.as_object_mut().unwrap());
     shape

@@ -175,6 +175,7 @@ json_objects! {
         remaining_ms,
         notice: non_empty(&a.notice),
         slot: non_empty(&a.slot),
+        rank,
         worker_lost, uncollected, first_token, loopback_ports,
         holder: a.holder.as_ref().and_then(holder_json),
         runner, supervised, lease_ended, confirmed,

@@ -880,6 +880,7 @@ fn json_of_an_allocation_has_the_documented_fields() {
         "first_token": 0, "loopback_ports": [],
         "holder": {"hold": {}}, "runner": null, "supervised": false, "lease_ended": false,
         "confirmed": false, "state": "ACTIVE", "fills_slot": null, "discovery": null,
+        "rank": null,
     });
     expected.as_object_mut().unwrap().append(more.as_object_mut().unwrap());
     assert_eq!(shown, expected);

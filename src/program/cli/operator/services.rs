@@ -12,7 +12,7 @@ use portwarden_table::LabelValue;
 use super::service_wait::WaitFlags;
 use crate::error::{exit_with, not_found};
 use crate::globals::Globals;
-use crate::layout::Kind::{Elastic, Fixed, Name, Remark, Wide};
+use crate::layout::Kind::{Elastic, Fixed, Name, Optional, Remark, Wide};
 use crate::layout::Table;
 use crate::output::{self, Format, json_objects, non_empty};
 use crate::parse;
@@ -42,7 +42,8 @@ command only reads, and does not count as a call. The states are:
   unknown      it has had no call since the last election
 
 A server is proven once it has passed its checks for the service's min_ready.
-RESTARTS counts the servers that have run and failed.
+RESTARTS counts the servers that have run and failed. A server on several
+machines counts once, and NODES is the number of its ranks.
 
 --wait needs one more call of the scheduler, so it also waits for a new count or
 claim. If the scheduler gets such a change later, add --count, or --old-claim
@@ -135,6 +136,11 @@ fn last_call(service: &v1::Service) -> String {
     if service.count.is_some() { age } else { format!(">{age}") }
 }
 
+/// The number of ranks of each server, if it has several.
+fn nodes(service: &v1::Service) -> String {
+    service.nodes.filter(|nodes| *nodes > 1).map(|nodes| nodes.to_string()).unwrap_or_default()
+}
+
 /// For example `3 (exit 137)`.
 fn restarts(service: &v1::Service) -> String {
     match service.last_failure.as_ref().and_then(|last| last.exit_code) {
@@ -157,6 +163,7 @@ fn table(services: &[v1::Service]) -> Table<'_, v1::Service> {
         .column(Fixed, "READY", |s| format!("{}/{}", s.ready, known(s.count)))
         .column(Fixed, "UP-TO-DATE", |s| known(s.up_to_date))
         .column(Elastic, "VERSION", |s| &s.version)
+        .column(Optional, "NODES", nodes)
         .column(Fixed, "WORKERS", |s| s.workers)
         .column(Fixed, "RESTARTS", restarts)
         .column(Fixed, "LAST CALL", last_call)
@@ -176,6 +183,8 @@ fn describe(service: &v1::Service, format: Format) -> String {
         .column(Fixed, "proven", |s| known(s.proven))
         .column(Fixed, "version", |s| &s.version)
         .column(Fixed, "claim hash", |s| &s.claim_hash)
+        .column(Fixed, "nodes", nodes)
+        .column(Fixed, "active ranks", |s| output::unless_zero(s.active_ranks.into()))
         .column(Fixed, "workers", |s| s.workers)
         .column(Fixed, "restarts", restarts)
         .column(Fixed, "last failure", last_failure)
@@ -207,8 +216,12 @@ fn servers(servers: &[v1::Allocation]) -> Table<'_, v1::Allocation> {
     fn version(held: &v1::Allocation) -> &str {
         held.labels.get("portwarden/version").map_or("", String::as_str)
     }
+    let rank = |held: &v1::Allocation| {
+        held.rank.as_ref().map(|rank| rank.number.to_string()).unwrap_or_default()
+    };
     output::allocations(servers)
         .without(&["OWNER", "PROGRAM", "STATE", "VERSION"])
+        .column(Optional, "RANK", rank)
         .column(Elastic, "VERSION", version)
         .column(Fixed, "STATE", |held| held.state().as_str_name())
 }
@@ -222,7 +235,7 @@ json_objects! {
         stuck, count, ready, up_to_date, proven,
         version: non_empty(&s.version),
         claim_hash: non_empty(&s.claim_hash),
-        workers, restarts,
+        nodes, active_ranks, workers, restarts,
         last_failure: s.last_failure.as_ref().map(FailedServer),
         last_call_ms, id, server_prefix, summary,
         obstacles: s.obstacles.iter().map(Obstacle).collect_vec(),

@@ -109,6 +109,7 @@ function index({ index }, group) {
 
 /**
  * Leaves out the user, whom the colour shows. The server "erin/llm-3fa9c1-2.1b7" becomes its service and slot: "llm 2".
+ * Its rank 1 becomes "llm 2.rank1".
  * @param {Allocation} allocation
  */
 function shortName({ name, service, slot }) {

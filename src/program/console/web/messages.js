@@ -48,13 +48,15 @@ const fromNow = (ms) => (ms === undefined ? undefined : Date.now() + Number(ms))
 
 /**
  * The ranks of a job with `--nodes` have a label, and the names `train`, `train.rank1` and so on (src/worker/run/ranks.rs).
+ * Those of a server have a field with its name.
  * @param {wire.Allocation} json
  */
-function jobAndRank({ name, labels }) {
+function jobAndRank({ name, labels, rank: ofServer }) {
+  if (ofServer) return { job: ofServer.server, rank: ofServer.number ?? 0 };
   const rank = Number(labels?.["portwarden/rank"]);
   const suffix = `.rank${rank}`;
   if (rank === 0) return { job: name, rank };
-  return rank > 0 && name.endsWith(suffix) ? { job: name.slice(0, -suffix.length), rank } : {};
+  return rank > 0 && name.endsWith(suffix) ? { job: name.slice(0, -suffix.length), rank } : { rank: undefined };
 }
 
 /**
@@ -161,7 +163,7 @@ export function toRequest(json) {
 /** @param {wire.Service} json */
 export function toService(json) {
   return {
-    ...withNumbers(json, "ready", "workers", "lastCallMs", "restarts"),
+    ...withNumbers(json, "ready", "activeRanks", "workers", "lastCallMs", "restarts"),
     owner: json.owner ?? "",
     obstacles: json.obstacles ?? [],
     servers: (json.servers ?? []).map((held) => ({

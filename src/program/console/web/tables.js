@@ -35,11 +35,12 @@ const PLACE = {
 };
 
 /**
- * Merges the ranks of each job with `--nodes` into its lowest one, with all of them as `ranks`.
- * @param {Allocation[]} allocations
+ * Merges the ranks of each job or server on several machines into its lowest one, with all of them as `ranks`.
+ * @template {Allocation} Held
+ * @param {Held[]} allocations
  */
 export function mergeRanks(allocations) {
-  /** @type {Map<string, AllocationRow>} */
+  /** @type {Map<string, Held & { ranks: Held[] }>} */
   const rows = new Map();
   for (const held of allocations.toSorted((a, b) => (a.rank ?? 0) - (b.rank ?? 0))) {
     const key = held.job ? `${held.job} ${held.owner}` : held.name;
@@ -50,10 +51,11 @@ export function mergeRanks(allocations) {
   return [...rows.values()];
 }
 
+/** @type {(cell: (held: Allocation) => Child) => (row: AllocationRow) => Child} */
+export const perRank = (cell) => (row) => row.ranks.map((held) => h("div", cell(held)));
+
 /** @param {Allocation[]} allocations */
 export function allocationsTable(allocations) {
-  /** @type {(cell: (held: Allocation) => Child) => (row: AllocationRow) => Child} */
-  const perRank = (cell) => (row) => row.ranks.map((held) => h("div", cell(held)));
   return table(mergeRanks(allocations).sort(byName), ({ name }) => name, {
     Name: (row) => [allocationLink(row), row.ranks.length > 1 && ` (${row.ranks.length} machines)`],
     State: ({ ranks }) => [[...new Set(ranks.map(({ state }) => state))].map(badge), ranks.map(unhealthyAge)],

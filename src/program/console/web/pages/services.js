@@ -5,6 +5,7 @@ import { age, count, duration, gpuIndexes, portNumbers, spans } from "../format.
 import { ownerLabel } from "../owners.js";
 import { services } from "../poll.js";
 import { href } from "../route.js";
+import { mergeRanks, perRank } from "../tables.js";
 import {
   allocationLink,
   badge,
@@ -45,6 +46,8 @@ const part = (number, wanted) => `${number ?? "?"} of ${wanted ?? "?"}`;
 /** @param {Service} service */
 const lastCall = ({ count, lastCallMs }) => `${count === undefined ? "over " : ""}${duration(lastCallMs)} ago`;
 /** @param {Service} service */
+const nodes = ({ nodes = 1 }) => (nodes > 1 ? `${nodes} ranks each` : "");
+/** @param {Service} service */
 const lastExit = ({ lastFailure }) => (lastFailure?.exitCode === undefined ? "" : `exit ${lastFailure.exitCode}`);
 
 /** @param {Service[]} all */
@@ -53,7 +56,7 @@ export function servicesTable(all) {
     Name: ({ name, serverPrefix }) => h("a", { href: href("service", { name, prefix: serverPrefix }) }, name),
     State: ({ state }) => badge(state),
     Owner: ({ owner, caller }) => (caller ? ownerLabel(owner) : "–"),
-    Ready: ({ ready, count }) => part(ready, count),
+    Ready: (service) => [part(service.ready, service.count), nodes(service) && h("small", ` ${nodes(service)}`)],
     "Up to date": ({ upToDate, count }) =>
       h("span.quota", part(upToDate, count), count ? meter(upToDate ?? 0, count) : undefined),
     Version: ({ version = "–" }) => version,
@@ -82,11 +85,12 @@ export function servicePage({ name = "", prefix }) {
 function details(service) {
   const { ready, upToDate, version, workers, obstacles, summary, servers, restarts, lastFailure } = service;
   const failure = lastFailure && `last on ${lastFailure.worker}, ${age(Number(lastFailure.atMs))} ago`;
+  const place = [`on ${count(workers, "worker")}`, nodes(service)].filter(Boolean).join(", ");
   const causes = obstacles.length > 0 ? obstacles.map(obstacle) : summary && h("li", sentence(summary));
   return [
     h(
       "div.tiles",
-      tile("Ready", part(ready, service.count), `on ${count(workers, "worker")}`),
+      tile("Ready", part(ready, service.count), place),
       tile("Up to date", part(upToDate, service.count), version && `version ${version}`),
       tile("Restarts", String(restarts), [failure, lastExit(service)].filter(Boolean).join(", ")),
       tile("Last call", lastCall(service), "of its scheduler"),
@@ -113,13 +117,16 @@ function obstacle({ kind, message, name = "", worker = "" }) {
 
 /** @param {Service["servers"]} servers */
 function serversTable(servers) {
-  return table(servers, ({ name }) => name, {
+  return table(mergeRanks(servers), ({ name }) => name, {
     Name: allocationLink,
-    State: ({ state, uncollected }) => [badge(state), uncollected && h("small", " not launched yet")],
+    Ranks:
+      servers.some(({ rank }) => rank !== undefined) &&
+      perRank(({ name, rank }) => (rank === undefined ? "–" : h("a", { href: href("allocation", { name }) }, `rank ${rank}`))),
+    State: perRank(({ state, uncollected }) => [badge(state), uncollected && h("small", " not launched yet")]),
     Version: ({ version }) => version,
-    Worker: ({ worker }) => workerLink(worker),
-    GPUs: (held) => gpuIndexes(held) || "–",
-    Ports: (held) => spans(portNumbers(held)) || "–",
+    Worker: perRank(({ worker }) => workerLink(worker)),
+    GPUs: perRank((held) => gpuIndexes(held) || "–"),
+    Ports: perRank((held) => spans(portNumbers(held)) || "–"),
     Age: ({ grantedAtMs }) => age(grantedAtMs),
   });
 }
