@@ -29,6 +29,8 @@ while True:
             version=model["version"],
             claim=Claim(ports=["http"], gpus=Gpus(1, memory=model["gpuMemoryMiB"] << 20)),
             min_ready=model["minReadySeconds"],
+            nodes=model.get("nodes"),  # optional, like prefer
+            prefer=model.get("prefer"),
         )
         for grant in service.to_start:
             launch(grant, model["command"])

@@ -55,7 +55,7 @@ type Service struct {
 	// ToStart has the grants that this caller must start now. If no `run` collects a grant, a later
 	// call returns it again.
 	ToStart []Allocation `json:"toStart"`
-	// Servers has the allocations of the service in order of name, in any state.
+	// Servers has the allocations of the service in any state, with one for each rank.
 	Servers  []Allocation `json:"servers"`
 	Progress Progress     `json:"progress"`
 	Revision uint64       `json:"revision,string"`
@@ -69,7 +69,7 @@ func (s Service) check() error {
 	return nil
 }
 
-// Progress compares a service with the request of this caller.
+// Progress compares a service with the request of this caller. A server with ranks counts once.
 type Progress struct {
 	// Count is the highest count that any replica has sent recently.
 	Count uint32 `json:"count"`

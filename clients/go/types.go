@@ -23,6 +23,12 @@ type Claim struct {
 	Exclude []Exclusion `json:"exclude,omitempty"`
 	// DistinctWorker gives different workers to all claims of a request that set it.
 	DistinctWorker bool `json:"distinctWorker,omitempty"`
+	// Nodes is the number of workers that each server of [Client.Reconcile] spans. The default is 1.
+	// The other fields then describe one rank, and each rank is a grant in [Service.ToStart].
+	Nodes uint32 `json:"nodes,omitempty"`
+	// Prefer names the workers on which new servers of [Client.Reconcile] should start if they fit
+	// there, for example because those have the weights. A change restarts nothing.
+	Prefer []string `json:"prefer,omitempty"`
 
 	Ports       []PortRequest `json:"ports,omitempty"`
 	GPUs        *GPURequest   `json:"gpus,omitempty"`
@@ -171,6 +177,17 @@ type Allocation struct {
 	Unhealthy *Unhealthy `json:"unhealthy"`
 	// Stop is set once the instance was asked to end, or is shutting down.
 	Stop *StopMark `json:"stop"`
+	// Rank is set if the allocation is a part of a server with [Claim.Nodes].
+	Rank *Rank `json:"rank"`
+}
+
+// Rank is one part of a server on several machines. Only rank 0 gets requests.
+type Rank struct {
+	// Number is from 0 to Nodes - 1.
+	Number uint32 `json:"number"`
+	Nodes  uint32 `json:"nodes"`
+	// Server is the name of rank 0.
+	Server string `json:"server"`
 }
 
 // MustEnd reports whether the instance was asked to end.

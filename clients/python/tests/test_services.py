@@ -11,7 +11,7 @@ import pytest
 from fake import Fake, problem
 from nodes import READY_TIMEOUT, running
 
-from portwarden_client import Claim, Client, InvalidRequest, Unavailable
+from portwarden_client import Claim, Client, InvalidRequest, Rank, Unavailable
 
 CLAIM = Claim(ports=["http"], gpus=1)
 
@@ -75,6 +75,43 @@ def test_budget_is_sent_only_if_it_is_set(
 
     _, request = node.requests[-1]
     assert {key: value for key, value in request.items() if key.startswith("max")} == sent
+
+
+def test_ranks_start_on_the_preferred_workers(tmp_path: Path) -> None:
+    with running(tmp_path, 1) as cluster, Client(cluster.endpoints, timeout=READY_TIMEOUT) as pw:
+        resources = ["--gpu=memory=24GiB", "--range=service=40000-40063"]
+        for n in range(1, 5):
+            cluster.run("worker", "register", f"gpu{n}", f"--address=10.0.0.{n}", *resources)
+        prefer = ["gpu4", "gpu2"]
+        service = pw.reconcile("llm", count=1, version="v1", claim=CLAIM, nodes=2, prefer=prefer)
+
+    first, second = service.to_start
+    assert {first.worker, second.worker} == set(prefer)
+    assert (first.rank, second.rank) == (Rank(0, 2, first.name), Rank(1, 2, first.name))
+    assert service.progress.count == 1
+
+
+@pytest.mark.parametrize("defaults", [{}, {"nodes": 1, "prefer": []}])
+def test_service_on_one_machine_sends_no_new_fields(
+    node: Fake, pw: Client, defaults: dict[str, Any]
+) -> None:
+    node.answers["Allocator/Reconcile"].append(problem("invalid_argument"))
+    with pytest.raises(InvalidRequest):
+        pw.reconcile("llm", count=1, version="v1", claim=CLAIM, **defaults)
+
+    _, request = node.requests[-1]
+    assert not {"nodes", "prefer"} & set(request["claim"])
+
+
+@pytest.mark.parametrize(
+    ("argument", "value", "error"),
+    [("nodes", 0, ValueError), ("nodes", "2", TypeError), ("prefer", "gpu1", TypeError)],
+)
+def test_invalid_placement_is_refused(
+    pw: Client, argument: str, value: Any, error: type[Exception]
+) -> None:
+    with pytest.raises(error, match=argument):
+        pw.reconcile("llm", count=1, version="v1", claim=CLAIM, **{argument: value})
 
 
 def test_budget_is_no_percentage(pw: Client) -> None:

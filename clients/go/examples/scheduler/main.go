@@ -18,8 +18,8 @@ import (
 // Model stands for a row of your database.
 type Model struct {
 	Name, Version                 string
-	Command                       []string
-	Count                         uint32
+	Command, Prefer               []string
+	Count, Nodes                  uint32
 	GPUMemoryMiB, MinReadySeconds uint64
 }
 
@@ -43,6 +43,7 @@ func main() {
 			Claim: &portwarden.Claim{
 				Ports: []portwarden.PortRequest{{Name: "http", Count: 1}},
 				GPUs:  &portwarden.GPURequest{Count: 1, MemoryBytes: model.GPUMemoryMiB << 20},
+				Nodes: model.Nodes, Prefer: model.Prefer,
 			},
 		})
 		if err != nil {

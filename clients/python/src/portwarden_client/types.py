@@ -397,6 +397,18 @@ class Liveness:
 
 
 @dataclass(frozen=True)
+class Rank:
+    """One part of a server on several machines. Only rank 0 gets requests."""
+
+    number: int = 0
+    """From 0 to `nodes` - 1."""
+    nodes: int = 0
+    """The number of ranks of the server."""
+    server: str = ""
+    """The name of rank 0."""
+
+
+@dataclass(frozen=True)
 class Allocation:
     """The ports and GPUs that an instance holds."""
 
@@ -462,6 +474,8 @@ class Allocation:
     """The cluster refuses other claims for `slot`, so the instance needs no replacement."""
     discovery: Discovery = ""
     """Whether the instance should get requests. `discover` applies it to a whole service."""
+    rank: Rank | None = None
+    """Set if the allocation is a part of a server with `nodes`."""
 
     @property
     def out_of_contact(self) -> bool:
@@ -535,7 +549,7 @@ class Obstacle:
 
 @dataclass(frozen=True)
 class Progress:
-    """Compares a service with the request of this caller."""
+    """Compares a service with the request of this caller. A server with ranks counts once."""
 
     count: int = 0
     """The highest count that any replica has sent recently."""
@@ -561,7 +575,7 @@ class Service:
     """The grants that this caller must start now. If no `run` collects a grant, a later call
     returns it again."""
     servers: list[Allocation] = field(default_factory=list)
-    """The allocations of the service in order of name, in any state. See also `discover`."""
+    """The allocations of the service in any state, with one for each rank. See also `discover`."""
     progress: Progress = field(default_factory=Progress)
     revision: int = 0
 

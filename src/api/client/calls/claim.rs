@@ -41,6 +41,20 @@ impl Claim {
         Claim(v1::Claim::default())
     }
 
+    /// Gives each server of a service this many ranks, on different workers. The rest of the claim
+    /// then describes one rank.
+    pub fn nodes(mut self, count: u32) -> Self {
+        self.0.nodes = count;
+        self
+    }
+
+    /// Starts the new servers of a service on these workers if they fit there, for example because
+    /// those have the weights. A change restarts nothing.
+    pub fn prefer(mut self, workers: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.0.prefer = workers.into_iter().map(Into::into).collect();
+        self
+    }
+
     /// Places the instance on this worker.
     pub fn worker(mut self, name: impl Into<String>) -> Self {
         self.0.placement = Some(Placement::Worker(name.into()));

@@ -13,6 +13,9 @@ impl Client {
     /// Each replica of a scheduler calls this every few seconds, with the same identity. The call
     /// heals, scales, rolls out and follows a drain. After any error, call it again.
     ///
+    /// With [`Claim::nodes`], a server spans several workers, and each of its ranks is a grant.
+    /// [`Claim::prefer`] names the workers on which new servers should start.
+    ///
     /// ```no_run
     /// # async fn example(client: portwarden_client::Client) -> portwarden_client::Result<()> {
     /// use portwarden_client::{Claim, Gpus};

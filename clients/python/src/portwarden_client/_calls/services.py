@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from .._checks import check_type
@@ -15,6 +16,23 @@ from .grants import check_claim
 RECONCILE = calls.Method("Allocator/Reconcile", calls.Effect.REPEATABLE, Service)
 
 
+def _placement(nodes: int | None, prefer: Sequence[str] | None) -> dict[str, Any]:
+    """Returns the fields of a claim that only a service has. Nodes of 0.10.0 refuse them."""
+    fields: dict[str, Any] = {}
+    if nodes is not None:
+        check_type("nodes", nodes, int, "a number of workers, such as 2")
+        if nodes < 1:
+            raise ValueError(f"nodes {nodes} must be at least 1")
+        if nodes > 1:
+            fields["nodes"] = nodes
+
+    if isinstance(prefer, str):
+        raise TypeError('prefer must be a list of workers, such as ["gpu1", "gpu2"]')
+    if prefer:
+        fields["prefer"] = list(prefer)
+    return fields
+
+
 class ServiceCalls(ClientState[E]):
     async def reconcile(
         self,
@@ -23,6 +41,8 @@ class ServiceCalls(ClientState[E]):
         count: int = 0,
         version: str = "",
         claim: Claim | None = None,
+        nodes: int | None = None,
+        prefer: Sequence[str] | None = None,
         priority: int = 0,
         min_ready: Duration | None = None,
         max_surge: int | None = None,
@@ -37,6 +57,10 @@ class ServiceCalls(ClientState[E]):
 
         - `version` identifies the command of the servers. Change it to roll a new command out.
         - `claim` has the resources of one server. It has no name, slot or lease.
+        - `nodes` is the number of workers that each server spans, by default 1. `claim` then
+          describes one rank, and each rank is a grant in `to_start`.
+        - `prefer` names the workers on which new servers should start if they fit there, for
+          example because those have the weights. A change restarts nothing.
         - `priority` is that of `allocate`.
         - `min_ready` is the time for which a new server must pass all its checks before it counts
           as a replacement. The default is 60 s.
@@ -55,7 +79,7 @@ class ServiceCalls(ClientState[E]):
 
         if claim is not None:
             check_claim(claim)
-            request["claim"] = claim._message(0)
+            request["claim"] = {**claim._message(0), **_placement(nodes, prefer)}
         if min_ready is not None:
             seconds = to_seconds("min_ready", min_ready)
             if seconds < 1:
