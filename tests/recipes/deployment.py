@@ -194,14 +194,17 @@ class Deployment:
         return {Server(name, endpoint) for endpoint, name in lines}
 
     def has_converged(self) -> bool:
-        """Whether the table, nginx and the workers have exactly the wanted servers."""
+        """Whether the table, nginx and the workers have exactly the wanted servers and ranks."""
         allocations = self.pw.allocations(name_prefix="alice/")
-        wanted = [("BOUND", self.service["version"])] * self.service["count"]
+        count = self.service["count"] * self.service.get("nodes", 1)
+        wanted = [("BOUND", self.service["version"])] * count
         if [(held.phase, held.labels["portwarden/version"]) for held in allocations] != wanted:
             return False
 
         granted = sorted(Server(held.name, f"{held.address}:{held.port()}") for held in allocations)
-        return granted == sorted(self.listed()) == sorted(fleet.servers(*self.workers).values())
+        further_ranks = {held.name for held in allocations if held.rank and held.rank.number > 0}
+        serving = {server for server in granted if server.name not in further_ranks}
+        return serving == self.listed() and granted == sorted(fleet.servers(*self.workers).values())
 
     def converge(self, min_listed: int = 0) -> None:
         def check() -> bool:

@@ -84,9 +84,28 @@ def listen_as_store(port: int) -> None:
     listen(port, "::" if socket.has_dualstack_ipv6() else "0.0.0.0")
 
 
+def meet(host: str, port: int, rank: int) -> None:
+    """Returns once both ranks of a server are connected."""
+    if rank == 0:
+        socket.create_server(("", port)).accept()
+        record(port)
+    else:
+        while socket.socket().connect_ex((host, port)):
+            time.sleep(0.1)
+
+
 def vllm(arguments: Sequence[str]) -> None:
     """The API server of vLLM 0.36. Only `/health_generate` needs a response of the engine."""
-    given = parse(arguments, "serve", "model", "--port=N")
+    server = ["serve", "model", "--host=A", "--port=N", "--headless"]
+    sizes = ["--tensor-parallel-size=N", "--pipeline-parallel-size=N", "--nnodes=N"]
+    ranks = ["--node-rank=N", "--master-addr=A", "--master-port=N"]
+    given = parse(arguments, *server, *sizes, *ranks)
+    if given.nnodes:
+        assert given.headless == (given.node_rank > 0)
+        meet(given.master_addr, given.master_port, given.node_rank)
+    if given.headless:
+        return
+
     channel, of_engine = socket.socketpair()
     channel.settimeout(ENGINE_TIMEOUT)
     # The real engine sets its title, after which `/proc` no longer shows its environment.
@@ -122,7 +141,7 @@ def vllm_rank() -> None:
 def sglang(arguments: Sequence[str]) -> None:
     """SGLang 1.0.1: `PortArgs` in `srt/server_args.py`, and `data_parallel_controller.py`."""
     ports = ["--port=N", "--nccl-port=N", "--dist-init-addr=A"]
-    sizes = ["--tp-size=N", "--attn-dp-size=N"]
+    sizes = ["--tp-size=N", "--attn-dp-size=N", "--nnodes=N", "--node-rank=N"]
     given = parse(arguments, "--model-path=PATH", "--host=A", *ports, *sizes)
     host, _, dist = (given.dist_init_addr or "127.0.0.1:").rpartition(":")
     if (given.attn_dp_size or 1) > 1:
@@ -135,7 +154,11 @@ def sglang(arguments: Sequence[str]) -> None:
                 record(port)
         for offset in (1, 2, 5, 6):
             listen(first + offset, host)
-    listen_as_store(int(dist) if dist else given.nccl_port)
+    if given.nnodes:
+        assert given.tp_size % given.nnodes == 0
+        meet(host, int(dist), given.node_rank)
+    else:
+        listen_as_store(int(dist) if dist else given.nccl_port)
     listen(given.port, given.host, health={"/health": None})
 
 

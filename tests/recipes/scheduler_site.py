@@ -15,7 +15,7 @@ import fleet
 from fleet import PYTHON, WORKERS
 from machine import HOMES, Machine, wait_for
 from pages import ROOT
-from portwarden_client import Allocation
+from portwarden_client import Allocation, Client
 
 SCHEDULERS = {"python": f"{PYTHON} -B {ROOT}/examples/scheduler.py"}
 if "GO_SCHEDULER" in os.environ:
@@ -59,6 +59,9 @@ class Site:
         machine.enter_context(self.cluster)
         self.pw = machine.enter_context(self.cluster._client())
         self.create_token("llm")
+        self.as_scheduler = machine.enter_context(
+            Client(self.cluster.endpoints, ca=self.cluster.ca, token_file="/run/llm.token")
+        )
 
         for worker in WORKERS:
             self.create_token(f"llm-{worker}", f"--worker={worker}")
@@ -93,11 +96,22 @@ class Site:
     def start_replicas(self, **changes: object) -> None:
         """Returns once the service is complete."""
         self.configure(**changes)
-        settings = f"PORTWARDEN_ENDPOINTS={','.join(self.cluster.endpoints)}"
-        settings += f" PORTWARDEN_CA={self.cluster.ca} PORTWARDEN_TOKEN_FILE=/run/llm.token"
-        command = f"env {settings} {self.scheduler} service.json"
-        self.replicas = [self.machine.start(command) for _ in range(3)]
+        self.spawn_replicas()
         self.converge()
+
+    def spawn_replicas(self) -> None:
+        command = f"{self._with_token('llm')} {self.scheduler} service.json"
+        self.replicas = [self.machine.start(command) for _ in range(3)]
+
+    def launch(self, grant: Allocation, words: str) -> subprocess.Popen[bytes]:
+        """Starts a grant in place of a replica. `words` has the flags of `run`, and the command."""
+        on_worker = f"ip netns exec {grant.worker} {self._with_token(f'llm-{grant.worker}')}"
+        run = f"portwarden run {grant.name} --grant {grant.token}"
+        return self.machine.start(f"{on_worker} {run} {words}")
+
+    def _with_token(self, name: str) -> str:
+        command = f"env PORTWARDEN_ENDPOINTS={','.join(self.cluster.endpoints)}"
+        return f"{command} PORTWARDEN_CA={self.cluster.ca} PORTWARDEN_TOKEN_FILE=/run/{name}.token"
 
     def active(self) -> list[Allocation]:
         return [held for held in self.pw.allocations(name_prefix="llm-") if held.state == "ACTIVE"]

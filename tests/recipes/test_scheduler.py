@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import shutil
 import signal
+from collections.abc import Callable
 from pathlib import Path
 
 import fleet
@@ -15,6 +16,7 @@ import pytest
 from fleet import PYTHON, WORKERS
 from machine import HOMES, PROGRAMS, Machine, own_root_cgroup, wait_for
 from pages import ROOT, blocks, sections
+from portwarden_client import Claim, Gpus, Service
 from scheduler_site import Site
 
 PAGE = sections("docs/guides/schedulers.md")
@@ -55,6 +57,48 @@ def test_version_that_fails_after_a_second_stops_no_server(site: Site) -> None:
     site.roll_out_faulty("fails-late")
     site.wait_for(lambda: any(held.unhealthy for held in site.pw.allocations()), "it is marked")
     assert old <= {held.name for held in site.active()} & site.running()
+
+
+def test_servers_start_on_the_preferred_worker_and_move_back(site: Site) -> None:
+    def workers() -> list[str]:
+        return sorted(held.worker for held in site.active())
+
+    site.start_replicas(count=2, prefer=["gpu2"])
+    assert workers() == ["gpu2", "gpu2"]
+    before = site.running()
+
+    # Without the preference, gpu1 is like a worker that has been repaired.
+    site.configure(count=3, prefer=[])
+    site.cluster.run("services", "llm", "--wait=v1", "--count=3", "--timeout=5m")
+    assert before < site.running()
+    site.configure(count=2)
+    site.converge(min_active=2)
+    assert workers() == ["gpu1", "gpu2"]
+
+
+def test_canary_shares_the_requests_and_scales_to_zero(site: Site) -> None:
+    claim = Claim(ports=["http"], gpus=Gpus(1, memory="2GiB"), labels={"app": "llm"})
+    wanted = {"count": 1, "version": "v2", "claim": claim}
+
+    def call_until(is_done: Callable[[Service], object], **request: object) -> None:
+        def call() -> object:
+            service = site.as_scheduler.reconcile("llm-canary", **request)
+            for grant in service.to_start:
+                site.launch(grant, "--ready /health -- serve 0.0.0.0 {port} v2")
+            return is_done(service)
+
+        site.wait_for(call, f"the canary follows {request}", min_active=2)
+
+    def count_listed() -> int:
+        return len(site.cluster.run("resolve", "--selector=app=llm", "--owner=llm"))
+
+    site.start_replicas(count=2)
+    call_until(lambda service: service.progress.complete, **wanted)
+    assert count_listed() == 3
+    call_until(lambda service: service.progress.complete and not service.servers, stop_all=True)
+    assert count_listed() == 2
+    call_until(lambda service: service.progress.complete, **wanted)
+    assert count_listed() == 3
 
 
 @pytest.mark.parametrize(
