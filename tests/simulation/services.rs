@@ -110,7 +110,15 @@ struct DesiredState {
 
 impl DesiredState {
     const fn new(count: u32, version: u32) -> DesiredState {
-        DesiredState { count, version, gpus: 1, nodes: 1, prefer: None, max_surge: 1, max_unavailable: 1 }
+        DesiredState {
+            count,
+            version,
+            gpus: 1,
+            nodes: 1,
+            prefer: None,
+            max_surge: 1,
+            max_unavailable: 1,
+        }
     }
 }
 
@@ -155,8 +163,12 @@ impl Sim {
         self.run_as_operator(allocate(self.operator(), copied))?;
 
         let disturbances = Rc::new(RefCell::new(Some(StdRng::from_rng(&mut rng))));
-        let mut disturber =
-            self.spawn_as_operator(disturb(self.operator(), fleet, lab.clone(), disturbances.clone()));
+        let mut disturber = self.spawn_as_operator(disturb(
+            self.operator(),
+            fleet,
+            lab.clone(),
+            disturbances.clone(),
+        ));
         for _ in 0..ROUNDS {
             change_desired_states(fleet, &mut lab.borrow_mut().desired, &mut rng);
             self.run_for(QUIET_FOR)?;
@@ -213,7 +225,8 @@ impl Sim {
             sim.start_what_is_down();
             let is_complete = fleet.final_states.iter().all(|(identity, state)| {
                 let all: Vec<_> = servers_of(sim.reference(), identity).collect();
-                all.len() == (state.count * state.nodes) as usize && all.iter().all(|held| serves(held, *state))
+                all.len() == (state.count * state.nodes) as usize
+                    && all.iter().all(|held| serves(held, *state))
             });
             Ok(Vec::from_iter((!is_complete).then(|| lab.borrow().describe())))
         })?;
@@ -254,10 +267,20 @@ fn change_desired_states(fleet: &Fleet, desired: &mut [DesiredState], rng: &mut 
     for (state, identity) in desired.iter_mut().zip(REPLICAS) {
         if identity == "carl" {
             let gpus = rng.random_range(1..=GPUS_PER_WORKER);
-            *state = DesiredState { gpus, nodes: nodes_of_carl, max_surge: 0, ..DesiredState::new(1, version) };
+            *state = DesiredState {
+                gpus,
+                nodes: nodes_of_carl,
+                max_surge: 0,
+                ..DesiredState::new(1, version)
+            };
         } else if rng.random_ratio(5, 6) {
-            *state =
-                DesiredState { nodes, prefer, max_surge, max_unavailable, ..DesiredState::new(count, version) };
+            *state = DesiredState {
+                nodes,
+                prefer,
+                max_surge,
+                max_unavailable,
+                ..DesiredState::new(count, version)
+            };
         }
     }
 }

@@ -8,8 +8,9 @@ use portwarden_storage::write_snapshot;
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
     Actor, CertificateRecord, Claim, Command, GpuFilter, GpuLinks, Holder, Leader, LeaseId, Link,
-    Millis, Policy, Quota, RANKS_LEVEL, RECONCILED_LABEL, ROLLOUTS_LEVEL, RequestKind, RequestOptions, Revision,
-    SERVICES_LEVEL, Sizing, State, Status, Token, WorkerPatch, WorkerPhase, WorkerSpec,
+    Millis, Policy, Quota, RANKS_LEVEL, RECONCILED_LABEL, ROLLOUTS_LEVEL, RequestKind,
+    RequestOptions, Revision, SERVICES_LEVEL, Sizing, State, Status, Token, WorkerPatch,
+    WorkerPhase, WorkerSpec,
 };
 
 use crate::samples;

@@ -162,7 +162,8 @@ impl Assessment {
         let mut members = read_members(roster, service, memory);
         let proven = members.iter().filter(|member| member.is_proven);
         let proven = proven.filter(|member| service.has_version(&member.server.held.claim));
-        let proven_on: BTreeSet<_> = proven.flat_map(|member| member.server.workers()).cloned().collect();
+        let proven_on: BTreeSet<_> =
+            proven.flat_map(|member| member.server.workers()).cloned().collect();
 
         for Member { server, is_crash_looping, .. } in &mut members {
             *is_crash_looping = server.status == AllocationStatus::Starting
@@ -277,9 +278,7 @@ impl Assessment {
             }
             AllocationStatus::Unhealthy => others_suffice || self.is_due(member),
             // The server may still work.
-            AllocationStatus::Unknown => {
-                others_suffice || self.is_due(member) && !self.has_change
-            }
+            AllocationStatus::Unknown => others_suffice || self.is_due(member) && !self.has_change,
             // A member never has the last three.
             AllocationStatus::Active
             | AllocationStatus::Unreachable

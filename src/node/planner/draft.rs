@@ -213,8 +213,11 @@ impl Draft {
         let mut later = self.clone();
         for held in server.ranks.iter().filter(|held| !held.is_out_of_contact()) {
             let instance = InstanceReport::Ended { exit_code: None };
-            let facts =
-                ReleaseFacts { instance, ports_closed: true, ..ReleaseFacts::by_holder(held.token) };
+            let facts = ReleaseFacts {
+                instance,
+                ports_closed: true,
+                ..ReleaseFacts::by_holder(held.token)
+            };
             later.apply(&Command::Release { name: held.name().clone(), facts })?;
         }
         Ok(later.state)

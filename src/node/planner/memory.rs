@@ -138,7 +138,8 @@ impl Memory {
             seen.is_start_undecided = false;
 
             // The table stops all ranks at the first failure, so only one rank can have failed.
-            match seen.ranks.iter().find_map(|held| Some((held, evidence.failure_of(held.name())?))) {
+            match seen.ranks.iter().find_map(|held| Some((held, evidence.failure_of(held.name())?)))
+            {
                 // The only replica that has received the grant may have died.
                 Some((_, Failure::Uncollected)) if seen.offers < 2 => {}
                 Some((held, failure)) => {
@@ -280,5 +281,8 @@ fn visible_failure(server: &Server) -> Option<(&Arc<Allocation>, Failure)> {
     if server.status != AllocationStatus::Unhealthy || server.lost_rank().is_some() {
         return None;
     }
-    server.ranks.iter().find_map(|held| Some((held, Failure::Unhealthy(held.failed_check()?.into()))))
+    server
+        .ranks
+        .iter()
+        .find_map(|held| Some((held, Failure::Unhealthy(held.failed_check()?.into()))))
 }

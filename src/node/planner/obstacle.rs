@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_table::{Allocation, AllocationStatus, InstanceName, Refusal, Worker, WorkerName, slot_of_server};
+use portwarden_table::{
+    Allocation, AllocationStatus, InstanceName, Refusal, Worker, WorkerName, slot_of_server,
+};
 
 use crate::calls::{CALL_INTERVAL_MAX, DesiredState};
 use crate::evidence::Failure;
@@ -92,7 +94,8 @@ impl Obstacle {
         // refusal would blame an exclusion that the caller has not sent.
         if let Refusal::NeverFits { name, .. } = refusal
             && let Some((slot, _start)) = name.as_str().rsplit_once('.')
-            && let Some(lost) = slot.parse().ok().and_then(|slot| roster.unreachable_in(&slot_of_server(&slot)))
+            && let Some(lost) =
+                slot.parse().ok().and_then(|slot| roster.unreachable_in(&slot_of_server(&slot)))
         {
             let worker = lost.held.worker.clone();
             let message = format!("worker {worker} is lost, and no other one can serve the claim");

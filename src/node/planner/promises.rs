@@ -52,12 +52,14 @@ fn check_step(state: &State, call: &Call, step: &Command) {
             let mut fallbacks = servers(state, call).filter_map(|held| held.fallback());
             let mut vacated = state.vacancies().map(|vacancy| &vacancy.ended);
             fallbacks.any(|kept| kept.name() == name)
-                || vacated.any(|old| old.name() == name && belongs_to(call, &old.claim, &old.grant.by))
+                || vacated
+                    .any(|old| old.name() == name && belongs_to(call, &old.claim, &old.grant.by))
         }
     };
     assert!(is_own, "service {service} stops {name}, which is not its own");
 
-    let working = servers(state, call).filter(|first| works(state, first)).map(|first| first.name());
+    let working =
+        servers(state, call).filter(|first| works(state, first)).map(|first| first.name());
     let working: Vec<_> = working.collect();
     let others = working.len().saturating_sub(1);
     if held.is_some_and(|held| working.contains(&&held.claim.server_name())) && others < *count {
@@ -84,7 +86,8 @@ fn belongs_to(call: &Call, claim: &Claim, sent_by: &Option<Arc<str>>) -> bool {
 fn works(state: &State, first: &Allocation) -> bool {
     let runs = |held: &&Arc<Allocation>| {
         let marks = held.marks();
-        let has_mark = marks.unhealthy.is_some() || marks.stop.is_some() || marks.draining.is_some();
+        let has_mark =
+            marks.unhealthy.is_some() || marks.stop.is_some() || marks.draining.is_some();
         held.is_confirmed() && !has_mark
     };
     let running = state.ranks_of(first).into_iter().filter(runs).count();

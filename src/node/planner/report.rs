@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use itertools::Itertools as _;
-use portwarden_table::{Allocation, AllocationStatus, HeldPort, MASTER_PORT, Millis, State, WorkerPhase, limits};
+use portwarden_table::{
+    Allocation, AllocationStatus, HeldPort, MASTER_PORT, Millis, State, WorkerPhase, limits,
+};
 
 use crate::evidence::{Checks, Evidence};
 use crate::memory::Memory;
@@ -156,7 +158,10 @@ fn offer_grants(
         let grants = server.uncollected().collect_vec();
         let is_startable = |held: &&Arc<Allocation>| {
             call.service.has_version(&held.claim)
-                && call.caller.as_ref().is_none_or(|caller| state.is_accessible(caller, held.name()))
+                && call
+                    .caller
+                    .as_ref()
+                    .is_none_or(|caller| state.is_accessible(caller, held.name()))
                 && offers_by_worker.get(&held.worker).is_none_or(|n| *n < OFFERS_PER_WORKER_MAX)
         };
         if to_start.len() + grants.len() > OFFERS_MAX

@@ -35,9 +35,9 @@ pub(crate) fn server_of_revoked_token(
     let namesakes = state.services_from(Some(&first)).take_while(|(other, _)| other == name);
     let revoked = namesakes.filter(|(_, other)| other.as_deref().is_some_and(is_revoked));
     revoked.flat_map(|(_, other)| servers_by_service(state, name, other)).find_map(|(id, all)| {
-        let server = servers_of(state, &all).into_iter().find(|server| {
-            is_managed(server) && state.is_accessible(caller, server.held.name())
-        })?;
+        let server = servers_of(state, &all)
+            .into_iter()
+            .find(|server| is_managed(server) && state.is_accessible(caller, server.held.name()))?;
         Some(Obstacle::revoked_token(&server.held, &id.prefix()))
     })
 }

@@ -543,7 +543,10 @@ impl Planner<'_> {
                     && self.memory.calls.is_outdated(&server.held.claim)
         };
         self.draft.state.feature_level >= ROLLOUTS_LEVEL
-            && self.stranded_servers().chain(self.assessment.servers_to_replace()).any(has_usable_place)
+            && self
+                .stranded_servers()
+                .chain(self.assessment.servers_to_replace())
+                .any(has_usable_place)
             && (self.roster.placeholder.as_ref().is_some_and(is_reserving)
                 || !self.roster.waiting.iter().any(is_reserving))
     }
@@ -558,7 +561,9 @@ impl Planner<'_> {
     fn kind_instead_of<'a>(&self, leaving: impl IntoIterator<Item = &'a Server>) -> RequestKind {
         let size = self.call.service.template.as_ref().map(|own| (own.nodes, &own.claim.gpus));
         let is_move = self.draft.state.feature_level >= SERVICES_LEVEL
-            && leaving.into_iter().any(|server| Some((server.nodes(), &server.held.claim.gpus)) == size);
+            && leaving
+                .into_iter()
+                .any(|server| Some((server.nodes(), &server.held.claim.gpus)) == size);
         if is_move { RequestKind::Move } else { RequestKind::Ordinary }
     }
 
@@ -656,7 +661,9 @@ impl Planner<'_> {
             return self.step(|planner, draft| {
                 let avoid = planner.avoidable_after_exit(template, slot);
                 let claim = planner.claim_avoiding(template, slot, avoid);
-                planner.claim_now(draft, template, slot, avoid).or_else(|_| draft.queue(claim, kind))
+                planner
+                    .claim_now(draft, template, slot, avoid)
+                    .or_else(|_| draft.queue(claim, kind))
             });
         };
 
@@ -667,8 +674,9 @@ impl Planner<'_> {
         let differs = !template.version.matches(&waiting.claims[0])
             || waiting.claims[0].exclusions != plain.exclusions && !self.is_shutting_down();
         if differs && self.can_step() {
-            let _ = self
-                .try_step(|planner, draft| planner.claim_now(draft, template, slot, Avoid::Nothing));
+            let _ = self.try_step(|planner, draft| {
+                planner.claim_now(draft, template, slot, Avoid::Nothing)
+            });
         }
         true
     }
@@ -686,8 +694,9 @@ impl Planner<'_> {
 
         let mut later = self.draft.clone();
         later.state = state;
-        let fits =
-            |level: &Avoid| later.clone().claim(self.claim_avoiding(template, slot, *level)).is_ok();
+        let fits = |level: &Avoid| {
+            later.clone().claim(self.claim_avoiding(template, slot, *level)).is_ok()
+        };
         Avoid::Nothing.and_stricter().find(fits).unwrap_or(Avoid::Nothing)
     }
 

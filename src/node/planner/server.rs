@@ -152,7 +152,8 @@ impl Server {
 
     /// Whether a `run` is shutting the server down, so that its place will soon be free.
     pub fn is_shutting_down(&self) -> bool {
-        self.status.is_ending() && self.ranks.iter().any(|held| held.is_supervised() && !held.overdue)
+        self.status.is_ending()
+            && self.ranks.iter().any(|held| held.is_supervised() && !held.overdue)
     }
 }
 

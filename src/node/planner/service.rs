@@ -16,8 +16,9 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_identity::Principal;
 use portwarden_table::{
-    Claim, FEATURE_LEVEL_MIN, Holder, InstanceName, Invalid, LabelKey, LabelValue, MASTER_PORT, Millis,
-    NODES_LABEL, Placement, Policy, PortRequest, Ports, RANK_LABEL, RANKS_LEVEL, RECONCILED_LABEL, Revision, SERVICE_LABEL, Uid, check_count, check_priority, limits,
+    Claim, FEATURE_LEVEL_MIN, Holder, InstanceName, Invalid, LabelKey, LabelValue, MASTER_PORT,
+    Millis, NODES_LABEL, Placement, Policy, PortRequest, Ports, RANK_LABEL, RANKS_LEVEL,
+    RECONCILED_LABEL, Revision, SERVICE_LABEL, Uid, check_count, check_priority, limits,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -265,8 +266,10 @@ impl Template {
         let is_master = |ask: &PortRequest| ask.name == Some(valid(MASTER_PORT));
         let (master, others): (Vec<_>, Vec<_>) = claim.ports.iter().cloned().partition(is_master);
         Claim { ports: others.iter().cloned().collect(), ..claim.clone() }.validate()?;
-        let any = PortRequest { name: Some(valid(MASTER_PORT)), range: None, ports: Ports::Count(1) };
-        claim.ports = others.into_iter().chain([master.into_iter().next().unwrap_or(any)]).collect();
+        let any =
+            PortRequest { name: Some(valid(MASTER_PORT)), range: None, ports: Ports::Count(1) };
+        claim.ports =
+            others.into_iter().chain([master.into_iter().next().unwrap_or(any)]).collect();
         claim.distinct_worker = true;
 
         let hashed = format!("{} {nodes}", version.claim_hash);

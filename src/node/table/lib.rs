@@ -111,7 +111,9 @@ pub use command::outcome::{Applied, Event, Events, Granted, Outcome};
 pub use command::properties::{Growth, Lane, Properties, Target};
 pub use command::refusal::{Denial, Refusal};
 pub use command::shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
-pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, GUARDS_LEVEL, RANKS_LEVEL, ROLLOUTS_LEVEL, SERVICES_LEVEL};
+pub use levels::{
+    FEATURE_LEVEL, FEATURE_LEVEL_MIN, GUARDS_LEVEL, RANKS_LEVEL, ROLLOUTS_LEVEL, SERVICES_LEVEL,
+};
 pub use placement::explain::{Explanation, explain};
 pub use placement::gang::placement_order;
 pub use rules::apply::{EntryBudget, apply, settle};

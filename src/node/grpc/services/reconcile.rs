@@ -342,7 +342,11 @@ fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
         ("ready", flag(claim.ready.is_some()), by_run),
         ("holder", flag(has_other_holder), by_run),
         ("confirm_within_ms", number(claim.confirm_within_ms), start_timeout),
-        ("distinct_worker", flag(claim.distinct_worker), "absent; `nodes` gives a server several workers"),
+        (
+            "distinct_worker",
+            flag(claim.distinct_worker),
+            "absent; `nodes` gives a server several workers",
+        ),
     ];
     for (field, value, limit) in unusable {
         if let Some(value) = value {
@@ -351,7 +355,8 @@ fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
     }
 
     let (name, uid, prefer) = ("server".into(), "start".into(), Vec::new());
-    let mut parsed = convert::parse_claim(&v1::Claim { name, uid, nodes: 0, prefer, ..claim.clone() })?;
+    let mut parsed =
+        convert::parse_claim(&v1::Claim { name, uid, nodes: 0, prefer, ..claim.clone() })?;
     parsed.extensions.prefer = parse_preferred(&claim.prefer)?;
     Ok(parsed)
 }

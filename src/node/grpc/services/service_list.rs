@@ -103,7 +103,8 @@ fn page(
             size_bytes += shown.encoded_len();
             if query.name.is_some() {
                 let show = |held: &Arc<Allocation>| convert::allocation_for(caller, held, state);
-                let by_server = |held: &&Arc<Allocation>| (held.claim.server_name(), held.claim.rank());
+                let by_server =
+                    |held: &&Arc<Allocation>| (held.claim.server_name(), held.claim.rank());
                 let servers = found.servers.iter().sorted_by_cached_key(by_server);
                 let servers = servers.map(show).take_while(|server| {
                     size_bytes += server.encoded_len();

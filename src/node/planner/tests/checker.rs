@@ -253,13 +253,16 @@ impl<'a> Facts<'a> {
         let wanted = &own.claim.gpus.as_ref().unwrap().which;
         let is_whole = matches!(wanted, GpuChoice::Count(_, GpuShare::Exclusive));
         let is_in_the_way = |holder: &InstanceName| {
-            is_whole && ranks.iter().all(|rank| rank.name() != holder) && !self.state.allocation(holder).unwrap().grant.preemptible
+            is_whole
+                && ranks.iter().all(|rank| rank.name() != holder)
+                && !self.state.allocation(holder).unwrap().grant.preemptible
         };
         let has_room = |worker: &Arc<Worker>| {
             let free = worker.gpus.iter().filter(|gpu| !gpu.holders().any(|h| is_in_the_way(h.0)));
             free.count() >= wanted.count()
         };
-        is_needed_start && self.state.workers_after(None).filter(|on| has_room(on)).count() < own.nodes as usize
+        is_needed_start
+            && self.state.workers_after(None).filter(|on| has_room(on)).count() < own.nodes as usize
     }
 
     /// Whether the server gets requests, and responds to them.
@@ -268,7 +271,8 @@ impl<'a> Facts<'a> {
         let is_listed = held.marks().stop.is_none()
             && held.marks().draining.is_none()
             && held.lease().is_some();
-        let runs = |rank: &&Arc<Allocation>| rank.is_confirmed() && rank.marks().unhealthy.is_none();
+        let runs =
+            |rank: &&Arc<Allocation>| rank.is_confirmed() && rank.marks().unhealthy.is_none();
         program.serves() && is_listed && self.state.ranks_of(held).iter().all(runs)
     }
 

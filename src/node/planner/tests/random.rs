@@ -80,7 +80,13 @@ impl Fleet {
     }
 
     /// A service of any size.
-    fn any_service(self, name: &str, count: Option<u32>, version: &str, rng: &mut StdRng) -> Service {
+    fn any_service(
+        self,
+        name: &str,
+        count: Option<u32>,
+        version: &str,
+        rng: &mut StdRng,
+    ) -> Service {
         let (gpus, gib) = *SIZES.choose(rng).unwrap();
         let count = count.unwrap_or_else(|| rng.random_range(0..5));
         let mut claim = world::claim(gpus, gib);
@@ -276,7 +282,13 @@ fn restrict(world: &mut World, rng: &mut StdRng) {
     }
 }
 
-fn set_all_replicas(world: &mut World, version: &str, nodes: u32, min_ready: Duration, rng: &mut StdRng) {
+fn set_all_replicas(
+    world: &mut World,
+    version: &str,
+    nodes: u32,
+    min_ready: Duration,
+    rng: &mut StdRng,
+) {
     let (max_surge, max_unavailable) = *[(1, 1), (0, 1), (3, 2)].choose(rng).unwrap();
     for (replica, caller, name) in REPLICAS {
         let service = world::service(name, FINAL_COUNT, version, world::claim(1, None), 0);

@@ -76,7 +76,10 @@ fn ranks_have_limits_and_need_a_claim_that_suits_them() {
         (refused(126, 32, plain()), "claim.nodes"),
         (refused(1, 2, labels(27)), "claim.labels"),
         (refused(1, 2, with_labels(vec!["portwarden/rank".into()])), "claim.labels"),
-        (refused(1, 2, Claim { placement: make::claim("a", "w").placement, ..plain() }), "claim.worker"),
+        (
+            refused(1, 2, Claim { placement: make::claim("a", "w").placement, ..plain() }),
+            "claim.worker",
+        ),
     ] {
         assert_eq!(refused.as_deref(), Some(field));
     }

@@ -167,7 +167,8 @@ impl goldenscript::Runner for Runner {
                 let service = world::service(service, *count, version, claim, *priority);
                 let min_ready = min_ready.map_or(service.min_ready, Duration::from_secs);
                 let service = Service { min_ready, ..service };
-                let service = service.with_nodes(*nodes)?.with_budget(*max_surge, *max_unavailable)?;
+                let service =
+                    service.with_nodes(*nodes)?.with_budget(*max_surge, *max_unavailable)?;
                 let replica = world.set_replica(name, caller.as_deref().unwrap_or("ann"), service);
                 replica.interval_s = every.unwrap_or(replica.interval_s);
             }

@@ -440,7 +440,8 @@ impl World {
         if self.cut_off.contains(&held.worker) {
             return;
         }
-        let (now, ranks) = (self.now, self.state.ranks_of(&held).into_iter().cloned().collect_vec());
+        let (now, ranks) =
+            (self.now, self.state.ranks_of(&held).into_iter().cloned().collect_vec());
         if held.marks().stop.is_some() {
             let waits = !is_first(&held) && is_first(&ranks[0]) && ranks[0].is_supervised();
             let delay_s = if waits { 2 * STOP_S } else { STOP_S };

@@ -65,7 +65,9 @@ impl Command {
             }
             Command::Confirm { liveness: Some(liveness), .. }
             | Command::ConfirmReadiness { liveness: Some(liveness), .. } => liveness.validate(),
-            Command::Collect { runner, .. } | Command::CollectRank { runner, .. } => runner.validate().map_err(|e| e.within("runner")),
+            Command::Collect { runner, .. } | Command::CollectRank { runner, .. } => {
+                runner.validate().map_err(|e| e.within("runner"))
+            }
             Command::GrantLease { ttl } => Millis::span("ttl", ttl.0).map(drop),
             Command::RemoveWorker { force: Some(reason), .. }
             | Command::Reclaim { ground: ReclaimReason::Gone { reason, .. }, .. }

@@ -128,9 +128,14 @@ impl<'a> QueueSearch<'a> {
     }
 
     /// Finds places that are free now, if more of them are on preferred workers than of `others`.
-    pub(crate) fn fit_better_than(self, others: &[Place], budget: &mut Budget) -> Option<Vec<Place>> {
+    pub(crate) fn fit_better_than(
+        self,
+        others: &[Place],
+        budget: &mut Budget,
+    ) -> Option<Vec<Place>> {
         let preferred = self.claims[0].preferred();
-        let score = |places: &[Place]| places.iter().filter(|at| preferred.contains(&at.worker)).count();
+        let score =
+            |places: &[Place]| places.iter().filter(|at| preferred.contains(&at.worker)).count();
         if score(others) == others.len().min(preferred.len()) {
             return None;
         }

@@ -188,8 +188,9 @@ impl Change<'_> {
             if change.state.excess(&to.owner, claims, to.order_key).is_some() {
                 return None;
             }
-            let places = change
-                .with_budget(|state, budget| to.search(state, claims).fit_better_than(kept, budget))?;
+            let places = change.with_budget(|state, budget| {
+                to.search(state, claims).fit_better_than(kept, budget)
+            })?;
             Some(Decision::from_places(places, Entitlement::Turn(own.to_vec())))
         })
     }

@@ -98,7 +98,10 @@ impl Queue {
         let is_one_server = request.guarantee().is_none()
             || request.claims.len() == request.claims[0].nodes() as usize
             || request.claims.len() == 1;
-        if !is_complete || !is_one_server || request.preemptible && request.status != Status::Waiting {
+        if !is_complete
+            || !is_one_server
+            || request.preemptible && request.status != Status::Waiting
+        {
             return fail("its status does not match its claims");
         }
 

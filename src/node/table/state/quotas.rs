@@ -231,7 +231,8 @@ impl State {
             // The owner may stay on a shared GPU that the successor leaves.
             let place = guarantee.reservation.places.iter().find(|at| at.worker == old.worker);
             let is_returned = |gpu: &&HeldGpu| {
-                gpu.exclusive || place.is_some_and(|at| at.gpus.iter().any(|g| g.index == gpu.index))
+                gpu.exclusive
+                    || place.is_some_and(|at| at.gpus.iter().any(|g| g.index == gpu.index))
             };
             returned.count(old, true);
             returned_gpus += old.gpus.iter().filter(is_returned).count() as u64;

@@ -27,7 +27,9 @@ impl State {
 
         let names = (0..nodes).filter_map(|number| name_of_rank(&server, number));
         let named = names.filter_map(|name| self.allocation(&name));
-        named.filter(|other| other.grant.by == held.grant.by && other.claim.nodes() == nodes).collect()
+        named
+            .filter(|other| other.grant.by == held.grant.by && other.claim.nodes() == nodes)
+            .collect()
     }
 
     /// Whether preemptible jobs may borrow the vacancy. That of a rank can wait for half an hour,

@@ -244,7 +244,9 @@ impl State {
                 let Allocation { claim, gpus, .. } = &*vacancy.ended;
                 let has_room = worker.has_in_service(gpus)
                     && (self.is_lent(vacancy) || rest.withhold_all(claim, gpus))
-                    && after_preemption.as_mut().is_none_or(|later| later.withhold_all(claim, gpus));
+                    && after_preemption
+                        .as_mut()
+                        .is_none_or(|later| later.withhold_all(claim, gpus));
                 !has_room
             })
             .cloned()

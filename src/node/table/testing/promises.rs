@@ -630,7 +630,8 @@ impl Step<'_> {
         ensure!(had_grace.is_none() || stop.grace == had_grace, "the grace of {name} has changed");
 
         let is_for_other_rank = |event: &Event| {
-            let is_rank = |other: &Allocation| other.claim.server_name() == held.claim.server_name();
+            let is_rank =
+                |other: &Allocation| other.claim.server_name() == held.claim.server_name();
             event.allocation().is_some_and(|other| other.name() != name && is_rank(other))
         };
         if stop.cause == StopCause::Requested && self.events.iter().any(is_for_other_rank) {

@@ -328,8 +328,8 @@ fn check_grant(
 
     let is_of_gang =
         |event: &Event| matches!(event, Event::Allocated(member) if is_in_slot(vacancy, member));
-    let is_lent = old.claim.rank().is_some()
-        && before.clock().now.since(vacancy.since).0 >= VACANT_MAX_MS;
+    let is_lent =
+        old.claim.rank().is_some() && before.clock().now.since(vacancy.since).0 >= VACANT_MAX_MS;
     let may_take = outranks(held, vacancy)
         || is_lent && held.grant.preemptible
         || is_left_to_service(before, vacancy, held)

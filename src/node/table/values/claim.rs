@@ -230,7 +230,8 @@ impl Claim {
         let exclusions: usize =
             exclusions.map(|(on, gpus)| ITEM_BYTES + on.as_str().len() + 4 * gpus.len()).sum();
         let labels = label_bytes(&self.labels);
-        let preferred: usize = self.preferred().iter().map(|on| ITEM_BYTES + on.as_str().len()).sum();
+        let preferred: usize =
+            self.preferred().iter().map(|on| ITEM_BYTES + on.as_str().len()).sum();
         names + terms + ports + models + exclusions + preferred + labels + self.holder.data_bytes()
     }
 

@@ -386,8 +386,13 @@ fn needs(claim: &Arc<Claim>) -> impl Encode + PartialEq {
 /// Computes the shape of a request.
 pub(crate) fn shape(claims: &[Arc<Claim>], options: RequestOptions) -> Shape {
     // A new extension does not compile until it is hashed or ignored here.
-    let RequestExtensions { is_successor: _, is_placeholder: _, is_move: _, turn_ends: _, replaced_ranks: _ } =
-        options.extensions;
+    let RequestExtensions {
+        is_successor: _,
+        is_placeholder: _,
+        is_move: _,
+        turn_ends: _,
+        replaced_ranks: _,
+    } = options.extensions;
     let mut hasher = Hasher::default();
     if options.kind().has_own_line() {
         hasher.add(&claims[0].name);

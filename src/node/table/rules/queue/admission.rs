@@ -36,8 +36,13 @@ impl Change<'_> {
         let Some((name, request)) = claims.iter().find_map(waiting) else { return Ok(None) };
 
         // A new extension does not compile until it is compared or ignored here.
-        let RequestExtensions { is_successor: _, is_placeholder: _, is_move: _, turn_ends: _, replaced_ranks: _ } =
-            options.extensions;
+        let RequestExtensions {
+            is_successor: _,
+            is_placeholder: _,
+            is_move: _,
+            turn_ends: _,
+            replaced_ranks: _,
+        } = options.extensions;
         let in_claim = |claim: &Arc<Claim>| {
             let same = request.claims.iter().find(|other| other.name == claim.name);
             same.map_or(Some(Difference::Gang), |same| claim.first_difference(same))

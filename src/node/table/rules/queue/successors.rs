@@ -119,7 +119,8 @@ impl Change<'_> {
         };
         // A rollback to more ranks finds the vacancies of the further ones.
         let places = self.as_seen_by(&to, &claims[1..], find)?;
-        let excesses = self.state.excesses_in_exchange_for(&leaving, &to.owner, claims, to.order_key);
+        let excesses =
+            self.state.excesses_in_exchange_for(&leaving, &to.owner, claims, to.order_key);
         if claims.len() == 1 && !excesses.is_empty() {
             self.limit_draining_shares(&to.owner, &succession.claim);
         }
@@ -310,7 +311,8 @@ fn find_place(
 
     let now = state.clock.now;
     let in_service = old.iter().filter(|held| state.is_in_service(held)).take(claims.len());
-    let vacate = |held: &Arc<Allocation>| Arc::new(Vacancy { ended: held.clone(), since: now, until: now });
+    let vacate =
+        |held: &Arc<Allocation>| Arc::new(Vacancy { ended: held.clone(), since: now, until: now });
     let vacancies = in_service.map(vacate).collect_vec();
     if vacancies.len() == claims.len()
         && let Some(places) = search.fit_as_restart(&vacancies, budget)
