@@ -43,7 +43,9 @@ impl Roster {
         let mut servers = servers_of(state, allocations);
         mark_replaced(&mut servers);
 
-        let own = state.requests_named(call.prefix()).filter(|r| is_own_request(call, r)).cloned();
+        // The scan finds a request under the name of each rank.
+        let requests = state.requests_named(call.prefix()).unique_by(|request| request.arrived);
+        let own = requests.filter(|request| is_own_request(call, request)).cloned();
         let (successors, others): (Vec<_>, Vec<_>) = own.partition(|r| r.guarantee().is_some());
         let (mut placeholders, others): (Vec<_>, Vec<_>) =
             others.into_iter().partition(|r| r.is_placeholder());

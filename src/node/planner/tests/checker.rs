@@ -193,7 +193,7 @@ impl Checker {
         let mut services = self.services.iter().filter(|(prefix, _)| is_of(prefix, old));
         services.any(|(prefix, history)| {
             let successors = facts.state.requests_named(prefix).filter(|r| r.guarantee().is_some());
-            let size = facts.filled_slots(prefix) + successors.count();
+            let size = facts.filled_slots(prefix) + successors.unique_by(|r| r.arrived).count();
             history.calls.iter().all(|service| size < service.count)
         })
     }
