@@ -515,7 +515,17 @@ impl Step<'_> {
         let replaced = self.after.allocations_after(None).filter(is_replaced);
         let before = sum(replaced.chain(&vacated).map(|old| amounts(old)));
         let taken = amounts(held).into_iter().zip(before).map(|(new, old)| new.saturating_sub(old));
-        let amounts = taken.zip(held_by(&without(self.after.clone(), must_move), &held.owner));
+
+        // A grant inherits the fallback of its slot, which the outgoing server may still count.
+        let mut rest = without(self.after.clone(), must_move);
+        let is_new = |new: &&Arc<Allocation>| new.grant.gang == held.grant.gang;
+        for new in self.after.allocations_after(None).filter(is_new) {
+            let mut alone = Allocation::clone(new);
+            alone.extensions.fallback = None;
+            rest.put_allocation(alone);
+        }
+
+        let amounts = taken.zip(held_by(&rest, &held.owner));
         for ((taken, total), limit) in amounts.zip(limits_of(self.after, &held.owner)) {
             let is_allowed = held.grant.preemptible || taken == 0 || total <= limit;
             ensure!(is_allowed, "with {}, {} holds {total} of {limit}", held.name(), held.owner);
