@@ -56,7 +56,8 @@
 //!    Give up the *fallback* of each proven server: the place of its slot's previous version, which
 //!    the table keeps for a rollback.
 //! 2. **Withdraw surplus requests, and stop surplus servers,** the least useful first. An active
-//!    server stops only if `count` others are available.
+//!    server stops only if `count` others are available. A request also gives way to a later
+//!    restart that has kept the places of some ranks.
 //! 3. **Request missing servers.** Slots that have kept their places go first. A claim avoids the
 //!    places of failed starts if it can, and waits in the queue if it fits nowhere. An outdated
 //!    server that still starts makes room, but only if the claim then fits.

@@ -93,6 +93,12 @@ impl Roster {
         })
     }
 
+    /// The server of this slot that is shutting down.
+    pub fn leaving_from(&self, slot: &InstanceName) -> Option<&Server> {
+        let mut leaving = self.servers.iter().filter(|server| server.is_shutting_down());
+        leaving.find(|server| server.slot().as_ref() == Some(slot))
+    }
+
     /// Returns this many slots in which the service can start a server, the best first:
     ///
     /// 1. slots that keep a place, or whose server is unreachable,
@@ -104,9 +110,8 @@ impl Roster {
             return Vec::new();
         }
 
-        let kept = state.kept_places(call.prefix()).filter(|held| is_own(call, held));
-        let kept = kept.filter_map(|held| held.claim.slot.as_ref().map(slot_of_server));
-        let kept: BTreeSet<_> = kept.chain(self.lost().filter_map(Server::slot)).collect();
+        let mut kept = slots_with_places(state, call);
+        kept.extend(self.lost().filter_map(Server::slot));
         let waiting = self.waiting.iter().sorted_by_key(|request| request.arrived);
         let awaited = waiting.filter_map(|request| slot_of(request)).collect_vec();
 
@@ -156,6 +161,12 @@ impl Roster {
         let awaited = requests.flat_map(|request| &request.claims).flat_map(|claim| &claim.slot);
         filled.chain(kept_for_others).chain(awaited).map(slot_of_server).collect()
     }
+}
+
+/// The slots that keep the place of a rank, or will do so after its end.
+pub(crate) fn slots_with_places(state: &State, call: &Call) -> BTreeSet<InstanceName> {
+    let kept = state.kept_places(call.prefix()).filter(|held| is_own(call, held));
+    kept.filter_map(|held| held.claim.slot.as_ref().map(slot_of_server)).collect()
 }
 
 pub(crate) fn slot_of(request: &Request) -> Option<&InstanceName> {

@@ -17,7 +17,7 @@ use crate::failed_starts::Avoid;
 use crate::memory::Memory;
 use crate::obstacle::Obstacle;
 use crate::revoked::server_of_revoked_token;
-use crate::roster::{Roster, is_own, slot_of};
+use crate::roster::{Roster, is_own, slot_of, slots_with_places};
 use crate::server::Server;
 use crate::service::{Call, Template, as_alternative};
 
@@ -69,6 +69,7 @@ pub fn plan(
     planner.end_fallbacks();
     if has_seen_all_replicas {
         planner.withdraw_unwanted();
+        planner.let_restarts_go_first();
         planner.stop_surplus();
     }
     if let Some(template) = &service.template
@@ -192,6 +193,32 @@ impl Planner<'_> {
         let outdated = others.filter(|request| self.memory.calls.is_outdated_request(request));
         for request in outdated.cloned().collect_vec() {
             self.withdraw(&request, Unwanted::Outdated);
+        }
+    }
+
+    /// Withdraws the requests that wait ahead of a restart which has kept the places of some ranks.
+    /// Only the first of equal requests can reserve or preempt, and the restart needs fewer further
+    /// places than they do. Rule 3 queues them again behind it.
+    fn let_restarts_go_first(&mut self) {
+        let with_ranks = self.roster.waiting.iter().filter(|request| request.claims.len() > 1);
+        let with_ranks = with_ranks.cloned().collect_vec();
+        if with_ranks.len() < 2 {
+            return;
+        }
+
+        let kept = slots_with_places(&self.draft.state, self.call);
+        let has_place =
+            |request: &Request| slot_of(request).is_some_and(|slot| kept.contains(slot));
+        let lacks_places = |request: &&Arc<Request>| {
+            has_place(request)
+                && slot_of(request).and_then(|s| self.roster.leaving_from(s)).is_none()
+        };
+        let last_restart =
+            with_ranks.iter().filter(lacks_places).map(|restart| restart.arrived).max();
+        for request in &with_ranks {
+            if Some(request.arrived) < last_restart && !has_place(request) {
+                self.withdraw(request, Unwanted::Surplus);
+            }
         }
     }
 
@@ -684,10 +711,7 @@ impl Planner<'_> {
     /// The strictest level at which the claim fits once the other ranks of the slot's failed server
     /// have exited. Until then, the place of the rank that has failed may be the only free one.
     fn avoidable_after_exit(&self, template: &Template, slot: &InstanceName) -> Avoid {
-        let is_leaving = |server: &&Server| {
-            server.nodes() > 1 && server.is_shutting_down() && server.slot().as_ref() == Some(slot)
-        };
-        let leaving = self.roster.servers.iter().find(is_leaving);
+        let leaving = self.roster.leaving_from(slot).filter(|server| server.nodes() > 1);
         let Some(Ok(state)) = leaving.map(|server| self.draft.after_exit(server)) else {
             return Avoid::Nothing;
         };

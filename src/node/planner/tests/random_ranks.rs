@@ -52,15 +52,22 @@ fn drain_of_any_rank_needs_only_one_further_machine_although_jobs_use_it() {
 fn dead_machine_of_any_rank_is_replaced_although_the_other_ranks_hang() {
     for_each_seed(|rng| {
         let (mut world, _) = beside_busy_machine(rng);
-        let (first, lost) = (world.running().remove(0), any_rank(&world, rng));
-        let first = world.state.allocation(&first).unwrap().claim.server_name();
+        let lost = any_rank(&world, rng);
+        let first = world.state.allocation(&lost).unwrap().claim.server_name();
+
+        // The request for a second server fits nowhere, and must not delay the restart.
+        let service = Service::clone(&world.replicas["llm"].call.service);
+        world.set_replica("llm", "ann", Service { count: rng.random_range(1..=2), ..service });
+        wait(&mut world, 4);
 
         world.disconnect(&worker_of(&world, &lost));
         if lost != first {
             world.set_hung(&first, true);
         }
         wait(&mut world, 4);
-        wait_until(&mut world, 150, World::is_complete);
+        wait_until(&mut world, 150, |world| {
+            world.replicas["llm"].last.as_ref().unwrap().ready == 1
+        });
         check_invariants(&world.state).unwrap();
     });
 }
