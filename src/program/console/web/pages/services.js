@@ -121,7 +121,9 @@ function serversTable(servers) {
     Name: allocationLink,
     Ranks:
       servers.some(({ rank }) => rank !== undefined) &&
-      perRank(({ name, rank }) => (rank === undefined ? "–" : h("a", { href: href("allocation", { name }) }, `rank ${rank}`))),
+      perRank(({ name, rank }) =>
+        rank === undefined ? "–" : h("a", { href: href("allocation", { name }) }, `rank ${rank}`),
+      ),
     State: perRank(({ state, uncollected }) => [badge(state), uncollected && h("small", " not launched yet")]),
     Version: ({ version }) => version,
     Worker: perRank(({ worker }) => workerLink(worker)),
