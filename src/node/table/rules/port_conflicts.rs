@@ -18,12 +18,13 @@ use crate::placement::ports::take_ports;
 use crate::state::port_pool::{Pool, Quarantine, Source};
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::{
-    Allocation, Cause, ChangeKind, HeldPort, HeldPorts, LastChange, Observations, PortConflicts,
+    Allocation, ChangeKind, HeldPort, HeldPorts, LastChange, Observations, PortConflicts,
     ReleaseReason, Replacement,
 };
 use crate::values::claim::{PortRequest, Ports};
 use crate::values::holder::Holder;
-use crate::values::lifecycle::{Lifecycle, StopCause};
+use crate::values::invalid::Invalid;
+use crate::values::lifecycle::{Cause, Lifecycle, StopCause};
 use crate::values::names::{InstanceName, Port, Revision, Token};
 
 impl Change<'_> {
@@ -57,6 +58,10 @@ impl Change<'_> {
         let from = check_version(&held, version)?;
         if !held.ports.iter().any(|p| p.number == number) {
             return Err(Refusal::PortNotHeld { name: name.clone(), port });
+        }
+        if held.extensions.has_final_ports.is_some() {
+            let limit = "no rank whose ports are final, because the other ranks may use them";
+            return Err(Invalid::new("name", name, limit).into());
         }
 
         let mut worker = self.worker_of(&held)?;

@@ -14,10 +14,7 @@
 //!
 //! `tests/scripts/quota_of_servers` runs such cases.
 
-use imbl::OrdMap;
-
 use super::State;
-use super::indexes::count;
 use super::servers::RECONCILED_LABEL;
 use super::worker::Gpu;
 use crate::levels::ROLLOUTS_LEVEL;
@@ -29,38 +26,6 @@ use crate::values::owner::Owner;
 use crate::values::quota::{Limit, Usage};
 use crate::values::request::{Request, Status};
 use crate::values::worker_spec::GpuShare;
-
-/// The usage of each owner's servers of `Reconcile`, and of their vacancies. A clone is O(1).
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct ServerUsage {
-    sums: OrdMap<Owner, Usage>,
-    /// The number of an owner's servers that share each GPU.
-    shares: OrdMap<(Owner, WorkerName, u32), u64>,
-}
-
-impl ServerUsage {
-    /// Adds an allocation or subtracts it, if it is such a server.
-    pub(super) fn count(&mut self, held: &Allocation, is_added: bool) {
-        if !held.is_reconciled() {
-            return;
-        }
-
-        let mut repeated = 0;
-        for gpu in held.gpus.iter().filter(|gpu| !gpu.exclusive) {
-            let key = (held.owner.clone(), held.worker.clone(), gpu.index);
-            let others = self.shares.get(&key).map_or(0, |all| all - u64::from(!is_added));
-            repeated += u64::from(others > 0);
-            count(&mut self.shares, &key, is_added);
-        }
-
-        let sum = self.sums.entry(held.owner.clone()).or_default();
-        sum.count(held, is_added);
-        sum.gpus = if is_added { sum.gpus - repeated } else { sum.gpus.wrapping_add(repeated) };
-        if *sum == Usage::default() {
-            self.sums.remove(&held.owner);
-        }
-    }
-}
 
 impl Allocation {
     /// Whether this is a server of `Reconcile` that counts towards a quota.
@@ -92,7 +57,9 @@ impl State {
     pub(super) fn growth(&self, placeholder: &Request, limit: Limit) -> u64 {
         let Some(old) = self.server_of_other_version(placeholder) else { return 0 };
         let mut returned = Usage::default();
-        returned.count(old, true);
+        for rank in self.ranks_of(old) {
+            returned.count(rank, true);
+        }
         self.need(&placeholder.claims, limit).saturating_sub(returned.of(limit))
     }
 
@@ -139,11 +106,12 @@ impl State {
 
     /// A server that the head may replace, because it belongs to another version of its service.
     fn server_of_other_version(&self, head: &Request) -> Option<&Allocation> {
-        let labels = &head.claims[0].labels;
-        let service = (labels.get(RECONCILED_LABEL)?.clone(), head.requested_by.clone());
+        let wanted = &head.claims[0];
+        let service = (wanted.labels.get(RECONCILED_LABEL)?.clone(), head.requested_by.clone());
         let names = self.indexes.reconciled.0.get(&service)?.iter();
         let mut servers = names.take(PLACEMENT_CANDIDATES_MAX).filter_map(|n| self.allocation(n));
-        let old = servers.find(|held| held.stop.is_none() && held.claim.labels != *labels)?;
+        let old =
+            servers.find(|held| held.stop.is_none() && held.claim.is_other_version_than(wanted))?;
         Some(old)
     }
 
