@@ -67,7 +67,9 @@ def post() -> Request:
     request = Request(time.monotonic())
     try:
         with closing(HTTPConnection("127.0.0.1", 8080, timeout=TIMEOUT)) as nginx:
-            nginx.request("POST", "/v1/completions", COMPLETION)
+            nginx.request(
+                "POST", "/v1/completions", COMPLETION, {"Content-Type": "application/json"}
+            )
             response = nginx.getresponse()
             request.upstreams = tuple(response.getheader("Upstreams", "").split(", "))
             request.statuses = response.getheader("Statuses", "")

@@ -57,6 +57,8 @@ pub async fn find_hold(
         holder: _,
         adopt: _,
         ready: _,
+        nodes: _,
+        prefer: _,
     } = claim;
 
     let request = v1::ListRequest { name_prefix: name.clone(), mine: true, ..Default::default() };

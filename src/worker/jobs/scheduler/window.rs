@@ -77,6 +77,9 @@ impl Shape {
             holder: _,
             adopt: _,
             ready: _,
+            // Only a service has these.
+            nodes: _,
+            prefer: _,
         } = &grant.claim;
         let QueueSettings { priority, time_ms } = settings;
 
