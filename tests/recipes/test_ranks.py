@@ -137,6 +137,11 @@ def test_crashed_rank_stops_its_server_and_gets_the_blame(fleet_site: Site) -> N
     failure = service["last_failure"]
     assert (service["restarts"], failure["name"], failure["exit_code"]) == (1, second.name, 3)
 
+    def is_stopped() -> dict[str, bool]:
+        return {record["name"]: bool(record["stop"]) for record in site.cluster.run("history")}
+
+    wait_for(lambda: is_stopped() == {first.name: True, second.name: False}, "the history")
+
 
 @pytest.mark.parametrize("program", ["vllm", "sglang"])
 def test_example_keeps_a_recipe_running(site: Site, program: str) -> None:
