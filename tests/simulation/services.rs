@@ -2,8 +2,8 @@
 //!
 //! Both schedulers call their service `llm`, and a third caller copies the name and the labels of a
 //! server. The counts, versions, claims, budgets and preferred workers change, and some replicas
-//! are stale for a while. In half of the runs, a server has up to four ranks. Ranks crash and hang, workers drain, and
-//! jobs wait for their GPUs. The phase checks that:
+//! are stale for a while. In half of the runs, a server has up to four ranks. Ranks crash and
+//! hang, workers drain, and jobs wait for their GPUs. The phase checks that:
 //!
 //! - No plan stops an allocation of another service, or a working server that its service needs.
 //!   The planner's `promises.rs` checks this on the table that each plan has read.

@@ -3,8 +3,8 @@
 use crate::holder::RANK_INFIX;
 use crate::v1::{Allocation, Rank};
 
-/// The name of the port of rank 0 at which the ranks of a server or a job meet. The program may open
-/// that port late, or never.
+/// The name of the port of rank 0 at which the ranks of a server or a job meet. The program may
+/// open that port late, or never.
 pub const MASTER_PORT: &str = "master";
 
 impl Allocation {

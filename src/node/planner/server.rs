@@ -8,7 +8,7 @@
 //! | a rank is ending, and so the table has asked all to end | `Stopping` |
 //! | its first rank is unreachable | `Unreachable` |
 //! | a rank is missing, as during the adoptions after a restore | `Unknown` |
-//! | rank 0 is active, but another one has not started yet, or is unhealthy | `Starting`, or `Unhealthy` |
+//! | rank 0 is active, but another one is starting or unhealthy | `Starting`, or `Unhealthy` |
 //! | none of these applies, even if a further rank is out of contact | like rank 0 |
 
 use std::collections::BTreeMap;

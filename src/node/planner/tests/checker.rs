@@ -234,8 +234,8 @@ impl<'a> Facts<'a> {
         self.programs.values().filter(|program| is_of(call.prefix(), &program.held))
     }
 
-    /// Whether a starting server that the service needs stops, although too few workers have the GPUs
-    /// for the caller's claim beside the lasting allocations of others.
+    /// Whether a starting server that the service needs stops, although too few workers have the
+    /// GPUs for the caller's claim beside the lasting allocations of others.
     fn stops_start_in_vain(self, call: &Call, name: &InstanceName) -> bool {
         let (Some(held), Some(own)) = (self.state.allocation(name), &call.service.template) else {
             return false;

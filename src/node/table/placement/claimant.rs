@@ -115,7 +115,9 @@ impl<'a> QueueSearch<'a> {
                 Claimant::BlockedRestart(request) if state.yields_to(vacancy, request) => {
                     Access::Yielded
                 }
-                _ if self.is_of_service(&vacancy.ended) && state.is_kept_for_rollback(vacancy) => {
+                _ if *self.owner == vacancy.ended.owner
+                    && self.claims.iter().any(|claim| state.is_left_to(vacancy, claim)) =>
+                {
                     Access::Own
                 }
                 _ if self.rank == Rank::Preemptible && state.is_lent(vacancy) => Access::Borrows,

@@ -20,8 +20,8 @@
 //!   So only the rank that has failed first ends without a stop mark.
 //! - The other ranks keep their places, unless the stop is for good or comes from somebody else.
 //! - The vacancy of a rank lends its resources to preemptible jobs after its first 30 s.
-//! - If the next version has fewer ranks, the vacancies of the others last like a fallback, and are
-//!   open to the service.
+//! - If the next version has fewer ranks, the vacancies of the others last like a fallback. They
+//!   are open only to the first start of another version in the same slot.
 //!
 //! `tests/scripts/ranks` runs these cases.
 

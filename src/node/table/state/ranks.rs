@@ -58,4 +58,15 @@ impl State {
         successor.is_some_and(|next| is_smaller(&next.claims[0], &next.requested_by))
             || servers.any(|held| is_smaller(&held.claim, &held.grant.by))
     }
+
+    /// Whether a claim of the same owner may use a vacancy that is kept for a rollback. That ends
+    /// the vacancy, so only another version of the same server may do it. Restarts and further
+    /// servers of a failing version would give the place away.
+    pub(crate) fn is_left_to(&self, vacancy: &Vacancy, claim: &Claim) -> bool {
+        let Some(slot) = &claim.slot else { return false };
+        is_same_service(claim, &vacancy.ended.claim)
+            && slot_of_server(slot) == slot_of_server(vacancy.slot())
+            && self.is_kept_for_rollback(vacancy)
+            && self.places_kept_for(slot).all(|held| held.claim.labels != claim.labels)
+    }
 }

@@ -259,9 +259,11 @@ fn outranks(held: &Allocation, vacancy: &Vacancy) -> bool {
     held.claim.adopt.is_some() || !held.grant.preemptible && held.priority > vacancy.ended.priority
 }
 
-/// Whether the vacancy is that of a rank which the next version of the allocation's service lacks.
-fn is_left_to_service(before: &State, vacancy: &Vacancy, held: &Allocation) -> bool {
-    is_same_service(held, &vacancy.ended) && before.is_kept_for_rollback(vacancy)
+/// Whether the vacancy is that of a rank which the next version of the allocation's server lacks.
+fn is_left_to_server(before: &State, vacancy: &Vacancy, held: &Allocation) -> bool {
+    is_same_service(held, &vacancy.ended)
+        && held.claim.slot.as_ref().map(slot_of_server) == Some(slot_of_server(vacancy.slot()))
+        && before.is_kept_for_rollback(vacancy)
 }
 
 fn may_begin(vacancy: &Vacancy, event: &Event) -> bool {
@@ -282,7 +284,7 @@ fn may_end(before: &State, vacancy: &Vacancy, event: &Event) -> bool {
         Event::Allocated(held) => {
             let may_take = outranks(held, vacancy)
                 || is_open_to(before, vacancy, held)
-                || is_left_to_service(before, vacancy, held);
+                || is_left_to_server(before, vacancy, held);
             is_in_slot(vacancy, held) || held.worker == ended.worker && may_take
         }
         Event::Released { allocation, .. } => allocation.claim.slot == ended.claim.slot,
@@ -332,7 +334,7 @@ fn check_grant(
         old.claim.rank().is_some() && before.clock().now.since(vacancy.since).0 >= VACANT_MAX_MS;
     let may_take = outranks(held, vacancy)
         || is_lent && held.grant.preemptible
-        || is_left_to_service(before, vacancy, held)
+        || is_left_to_server(before, vacancy, held)
         || events.iter().any(is_of_gang)
             && (before.queue_len() == 0 || !is_new_arrival && keeps_start)
         || is_open_to(before, vacancy, held) && (held.owner != old.owner || keeps_start);
