@@ -80,6 +80,14 @@ impl Followed {
         state.allocation(self.stopped.name()).is_none()
     }
 
+    /// Whether the replacement has another owner, because its caller has joined or left a team.
+    fn frees_quota(&self, state: &State) -> bool {
+        state.requests().any(|request| {
+            self.has_service_of(&request.claims[0], &request.requested_by)
+                && request.owner != self.stopped.owner
+        })
+    }
+
     fn is_excused_by(&mut self, event: &Event, state: &State) -> bool {
         let is_excused = match event {
             Event::Queued(request) => request.priority > self.priority,
@@ -99,7 +107,8 @@ impl Followed {
                 *why == Departure::LeaseEnded
             }
             Event::Released { allocation, .. } => {
-                self.has_freed_more |= allocation.name() != self.stopped.name();
+                self.has_freed_more |=
+                    allocation.name() != self.stopped.name() || self.frees_quota(state);
                 false
             }
             // A vacancy expires without an event.

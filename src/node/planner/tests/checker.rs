@@ -202,8 +202,15 @@ impl<'a> Facts<'a> {
         self.servers_of(prefix).filter(|held| held.fills_slot()).count()
     }
 
+    /// A server whose slot was filled again does not count, even if its machine has come back.
     fn serving(self, prefix: &'a str) -> usize {
-        let programs = self.servers_of(prefix).filter_map(|held| self.programs.get(held.name()));
+        let is_replaced = |old: &Allocation| {
+            let is_newer = |new: &&Arc<Allocation>| new.grant.gang > old.grant.gang;
+            let mut newer = self.servers_of(prefix).filter(is_newer);
+            old.claim.slot.is_some() && newer.any(|new| new.claim.slot == old.claim.slot)
+        };
+        let servers = self.servers_of(prefix).filter(|held| !is_replaced(held));
+        let programs = servers.filter_map(|held| self.programs.get(held.name()));
         programs.filter(|program| self.serves(program)).count()
     }
 
