@@ -42,7 +42,8 @@ fn selectors(text: &str) -> BTreeSet<(String, String)> {
             _ => continue, // this metric has no selector
         };
         let labels = rest.split_once('}').expect("a selector ends").0;
-        for label in labels.split(',').map(str::trim) {
+        // The query in an annotation gets its values from the alert.
+        for label in labels.split(',').map(str::trim).filter(|label| !label.ends_with("=%q")) {
             let (name, value) = label.split_once("!=").or(label.split_once('=')).expect("a label");
             assert!(value.starts_with('"'), "{family}{{{label}}}: this test supports no patterns");
             found.insert((family.to_string(), format!("{name}={value}")));

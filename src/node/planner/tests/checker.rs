@@ -19,6 +19,7 @@ use portwarden_table::{
 
 use super::program::Program;
 use super::world::version_of;
+use crate::calls::CALL_INTERVAL_MAX;
 use crate::stop_checker::{StopChecker, StopOutcome};
 use crate::{Call, Service};
 
@@ -44,6 +45,10 @@ struct History {
     failed_starts: Vec<Arc<Allocation>>,
     /// A fault or a change of the replicas explains why a grant is not collected.
     may_miss_grants: bool,
+    last_call_at: Option<u64>,
+    /// The last call has come after a pause in which a grant could have expired.
+    is_rare: bool,
+    was_rare_at_stop: bool,
     /// The number of servers that served requests at the time of the last call.
     serving_at_last_call: usize,
 }
@@ -61,6 +66,8 @@ impl Checker {
         let history = self.services.entry(call.prefix().into()).or_default();
         history.calls.push_front(call.service.clone());
         history.calls.truncate(RECENT_CALLS);
+        history.is_rare = history.is_silent(facts.now);
+        history.last_call_at = Some(facts.now);
         history.serving_at_last_call = facts.serving(call.prefix());
 
         let service = &call.service;
@@ -119,6 +126,7 @@ impl Checker {
         };
 
         history.may_miss_grants = false;
+        history.was_rare_at_stop = history.is_rare;
         self.violations.extend(violation.map(|why| format!("{name} stops, although {why}")));
         self.successors.follow(stopped.held.clone(), priority);
     }
@@ -137,17 +145,20 @@ impl Checker {
         for event in events {
             match event {
                 Event::Allocated(new) => self.check_surge(new, facts),
-                Event::Released { allocation, .. } => self.check_collected(allocation),
+                Event::Released { allocation, .. } => self.check_collected(allocation, facts.now),
                 _ => {}
             }
         }
     }
 
-    fn check_collected(&mut self, ended: &Allocation) {
+    /// The planner cannot foresee that regular calls will pause after a stop.
+    fn check_collected(&mut self, ended: &Allocation, now: u64) {
         let was_awaited = self.awaited.extract_if(.., |new| new.name() == ended.name()).count() > 0;
         let has_expired = ended.is_uncollected() && ended.marks().stop.is_none();
-        if was_awaited && has_expired && self.history_of(ended).is_some_and(|h| !h.may_miss_grants)
-        {
+        let is_excused = |history: &mut History| {
+            history.may_miss_grants || history.is_silent(now) && !history.was_rare_at_stop
+        };
+        if was_awaited && has_expired && !self.history_of(ended).is_none_or(is_excused) {
             self.violations.push(format!("the successor {} is never started", ended.name()));
         }
     }
@@ -182,6 +193,10 @@ impl Checker {
 }
 
 impl History {
+    fn is_silent(&self, now: u64) -> bool {
+        self.last_call_at.is_some_and(|at| now - at > CALL_INTERVAL_MAX.as_secs())
+    }
+
     /// The most servers that the recent calls allow.
     fn largest_size(&self) -> usize {
         let most = |of: fn(&Service) -> usize| self.calls.iter().map(|call| of(call)).max();

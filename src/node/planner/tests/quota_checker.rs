@@ -17,7 +17,8 @@ const EXCESS_MAX_MS: u64 = 3_610_000;
 
 #[derive(Default)]
 pub struct QuotaChecker {
-    /// The most GPUs that each owner may keep: its quota, or its usage at the time it was set.
+    /// The most GPUs that each owner may keep: its quota, or what it held or was guaranteed at the
+    /// time it was set.
     allowed: BTreeMap<Owner, usize>,
     excess_since: BTreeMap<Owner, Millis>,
 }
@@ -28,7 +29,7 @@ impl QuotaChecker {
         // A team also gets the servers of a new member, as they restart.
         let own = state.quotas().filter(|(owner, _)| !owner.as_str().starts_with('@'));
         let allowed = own.filter_map(|(owner, quota)| {
-            let held = state.usage_of(owner).gpus.max(gpus_of(state, owner, |_| true) as u64);
+            let held = state.usage_of(owner).gpus.max(gpus_with_guarantees(state, owner) as u64);
             Some((owner.clone(), quota.gpus?.max(held) as usize))
         });
         self.allowed = allowed.collect();
@@ -88,4 +89,13 @@ fn gpus_of(state: &State, owner: &Owner, counts: impl Fn(&Allocation) -> bool) -
     let all = state.allocations_after(None).filter(is_own).filter(|held| counts(held));
     let gpus = all.flat_map(|held| held.gpus.iter().map(|gpu| (&held.worker, gpu.index)));
     gpus.sorted().dedup().count()
+}
+
+fn gpus_with_guarantees(state: &State, owner: &Owner) -> usize {
+    let is_own = |held: &&Arc<Allocation>| held.owner == *owner && !held.grant.preemptible;
+    let held = state.allocations_after(None).filter(is_own).map(|a| (&a.worker, &a.gpus[..]));
+    let guarantees = state.requests().filter(|r| r.owner == *owner).filter_map(|r| r.guarantee());
+    let places = guarantees.flat_map(|guarantee| &guarantee.reservation.places);
+    let all = held.chain(places.map(|place| (&place.worker, &place.gpus[..])));
+    all.flat_map(|(on, gpus)| gpus.iter().map(move |gpu| (on, gpu.index))).sorted().dedup().count()
 }
