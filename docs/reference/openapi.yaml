@@ -2500,6 +2500,10 @@ components:
           allOf:
           - $ref: '#/components/schemas/Allocation.Discovery'
           description: Whether the instance should get requests. The value applies to each port that is not in `loopback_ports`.
+        rank:
+          allOf:
+          - $ref: '#/components/schemas/Rank'
+          description: Present if the allocation is a part of a server on several machines (Claim.nodes).
     Allocation.Discovery:
       enum:
       - DISCOVERY_UNSPECIFIED
@@ -2512,7 +2516,7 @@ components:
 
         - `LISTED`: Send requests to it.
         - `FALLBACK`: Send requests to it only if no instance of its service is LISTED. It was ready, but is unhealthy or may be dead.
-        - `HIDDEN`: Send no requests to it. It is not ready, is stopping or private, or has no port that clients can reach.
+        - `HIDDEN`: Send no requests to it. It is not ready, is stopping or private, has no port that clients can reach, or is a further rank of a server.
     Allocation.State:
       enum:
       - STATE_UNSPECIFIED
@@ -2949,6 +2953,23 @@ components:
           description: |-
             Only with `adopt`: whether the instance is ready for requests, as in ConfirmRequest. A retry may have another value,
             which is ignored.
+        nodes:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: |-
+            Only in Reconcile: the number of ranks of each server, 1 to 32. 0: 1. The ranks get different workers, and the other
+            fields describe one rank. Only rank 0 gets the port `master`, which is added unless `ports` has it. More than one rank
+            needs feature level 13. The count times this number can be at most 4000.
+        prefer:
+          items:
+            type: string
+          type: array
+          description: |-
+            Only in Reconcile: the workers on which new servers should start, at most 256. A server starts elsewhere if none of
+            them fits now, or if starts have failed there. Among them, those with the fewest servers go first, and then the
+            earlier ones. The workers need not exist. A change makes no server outdated. It needs feature level 13.
     ClaimExplanation:
       type: object
       description: Explains the placement of one claim, after the earlier claims of the request were placed.
@@ -3012,6 +3033,14 @@ components:
           description: A lease that the runner keeps alive.
         runner:
           $ref: '#/components/schemas/Runner'
+        asRank:
+          type: boolean
+          description: |-
+            The runner starts its program together with the other ranks of the server. It must be set if the grant has a `rank`,
+            and only then. So a runner that would ignore the other ranks cannot collect one.
+        portsFinal:
+          type: boolean
+          description: 'Only with `as_rank`: sets Rank.ports_final. The runner repeats its call with this field once it has checked its ports.'
     ConfirmCredentialsRequest:
       type: object
       additionalProperties: false
@@ -3242,7 +3271,7 @@ components:
           type: string
     FailedServer:
       type: object
-      description: A server that has run and failed.
+      description: A server that has run and failed. If it had several ranks, this is the one that has failed first.
       required:
       - name
       - worker
@@ -5195,7 +5224,9 @@ components:
           description: 'Field 22 of /proc/PID/stat: its start time, in clock ticks since the boot.'
     Progress:
       type: object
-      description: Compares a service with the request of one caller.
+      description: |-
+        Compares a service with the request of one caller. A server with several ranks counts once. It is ACTIVE if its rank 0
+        is, and all its other ranks have started.
       required:
       - count
       - ready
@@ -5445,6 +5476,37 @@ components:
             type: integer
           type: array
           description: The ports in `closing` that the agent has seen closed. Only their last holders can claim them, for up to 3 s.
+    Rank:
+      type: object
+      description: |-
+        One part of a server on several machines. Rank 0 has the name of the server, such as `llm-3fa9c1-2.1b7`. Rank 1 is then
+        `llm-3fa9c1-2.rank1.1b7`.
+
+        Only rank 0 is listed in service discovery. If one rank ends, is unlisted or is asked to end, all get a `stop` mark.
+      required:
+      - number
+      - nodes
+      - server
+      - portsFinal
+      properties:
+        number:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: From 0 to `nodes` - 1. The label `portwarden/rank` has this value.
+        nodes:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The number of ranks of the server. The label `portwarden/nodes` has this value.
+        server:
+          type: string
+          description: The name of rank 0.
+        portsFinal:
+          type: boolean
+          description: The ports of this rank can no longer be replaced. No program of the server starts before all its ranks have this.
     ReadOptions:
       type: object
       description: |-
@@ -5486,8 +5548,9 @@ components:
           allOf:
           - $ref: '#/components/schemas/Claim'
           description: |-
-            The resources of one server, with at most 28 labels. It must not set `name`, `uid`, `slot`, `lease`, `bound`, `adopt`,
-            `ready`, `confirm_within_ms`, `known_revision` or `distinct_worker`, and `holder` is always a handover.
+            The resources of one server, with at most 28 labels. With `nodes`, they are those of one rank, with at most 26 labels.
+            It must not set `name`, `uid`, `slot`, `lease`, `bound`, `adopt`, `ready`, `confirm_within_ms`, `known_revision` or
+            `distinct_worker`, and `holder` is always a handover. Its `prefer` is no part of the version.
 
             The servers are spread over the workers, whatever `select.policy` is. `gpus.policy` defaults to BINPACK.
         priority:
@@ -5534,12 +5597,15 @@ components:
           type: array
           description: |-
             The grants that this caller must start now, each on its `worker`. They have the caller's version and claim. If no `run`
-            collects a grant within a few seconds, a later response has it again. Only one `run` can collect it.
+            collects a grant within a few seconds, a later response has it again. Only one `run` can collect it. Each rank of a
+            server is a grant.
         servers:
           items:
             $ref: '#/components/schemas/Allocation'
           type: array
-          description: The allocations of the service in order of name, in any state. The list is cut at 2 MiB.
+          description: |-
+            The allocations of the service in any state, in order of their servers' names and of their ranks. The list is cut at
+            2 MiB.
         progress:
           $ref: '#/components/schemas/Progress'
         revision:
@@ -6005,6 +6071,7 @@ components:
       - claimHash
       - stuck
       - restarts
+      - activeRanks
       properties:
         name:
           type: string
@@ -6097,6 +6164,18 @@ components:
           allOf:
           - $ref: '#/components/schemas/FailedServer'
           description: 'The last of these servers. Absent: there is none.'
+        nodes:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The number of ranks of each wanted server, at the last call. Absent with `count`. All other counts are those of servers.
+        activeRanks:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The number of ACTIVE allocations that have a `rank`.
     Service.State:
       enum:
       - STATE_UNSPECIFIED
