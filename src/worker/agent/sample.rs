@@ -665,13 +665,14 @@ mod tests {
 
     #[test]
     fn only_rank_0_of_a_server_must_open_its_port() {
-        let rank = |name, number, port| v1::Allocation {
-            rank: Some(v1::Rank { number, nodes: 2, ..Default::default() }),
-            ..held(name, v1::Phase::Bound, &[port], 50)
+        let rank = |name, number, port| {
+            let (name, held) = held(name, v1::Phase::Bound, &[port], 50);
+            let rank = Some(v1::Rank { number, nodes: 2, ..Default::default() });
+            (name, v1::Allocation { rank, ..held })
         };
         let view = view([rank("a", 0, 20001), rank("b", 1, 20002)]);
         let seen = Seen { processes: [process(50, 1)].into_iter().collect(), ..Seen::default() };
-        assert_eq!(kinds(&report_of(&view, &seen)), [(BoundButClosed, "a", 20001)]);
+        assert_eq!(kinds(&report_of(&view, &seen)), [(v1::DriftKind::BoundButClosed, "a", 20001)]);
     }
 
     /// Field failure llama.cpp-20963: with SO_REUSEPORT, a second server shared a port and answered
