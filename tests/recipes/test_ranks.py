@@ -41,8 +41,8 @@ def request_ranks(site: Site) -> list[Allocation]:
     return site.as_scheduler.reconcile("llm", count=1, version="v1", claim=claim, nodes=2).to_start
 
 
-def launch(site: Site, grant: Allocation, flags: str = "") -> subprocess.Popen[bytes]:
-    return site.launch(grant, f"--listens none --stop-timeout 30s {flags} -- rank {ARGUMENTS}")
+def launch(site: Site, grant: Allocation, flags: str = "--listens none") -> subprocess.Popen[bytes]:
+    return site.launch(grant, f"--stop-timeout 30s {flags} -- rank {ARGUMENTS}")
 
 
 def wait_for_state(site: Site, state: str, *grants: Allocation) -> None:
