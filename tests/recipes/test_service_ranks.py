@@ -133,11 +133,15 @@ def kill_machine_of_each_rank(site: ShardedDeployment, observer: Observer) -> No
         def has_healed() -> bool:
             return len(site.listed() - observer.broken) == 2
 
+        def is_given_up(worker: str = worker) -> bool:
+            return all(held.stop for held in site.pw.allocations(worker=worker))
+
         with observer.event(f"the machine of rank {number} dies"):
             observer.broken.update(site.servers_on(worker))
             fleet.cut_power(worker)
             wait_for(has_healed, "two servers on the other machines", RECOVERY_TIMEOUT)
             observer.wait_until_unlisted()
+            wait_for(is_given_up, "the old servers are asked to end", RECOVERY_TIMEOUT)
 
         with observer.event("that machine returns"):
             fleet.boot(site.machine, worker)
