@@ -147,7 +147,15 @@ impl Draft {
             Unwanted::Surplus => ("surplus", true),
             Unwanted::Outdated => ("outdated", false),
         };
-        self.stop(request.name(), request.token(), reason, for_good)
+        self.stop(request.name(), request.token(), reason, for_good)?;
+
+        // The stops go first, so a request of this draft is withdrawn by not being sent.
+        if let Some(at) = self.steps.claims.iter().position(|new| new.claim.name == *request.name())
+        {
+            self.steps.claims.remove(at);
+            self.steps.stops.pop();
+        }
+        Ok(())
     }
 
     /// Requests a server that must fit now.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_table::{
     AllocationStatus, Claim, InstanceName, LeaseId, ROLLOUTS_LEVEL, Refusal, Request, RequestKind,
-    SERVICES_LEVEL, State, limits, slot_of_server,
+    SERVICES_LEVEL, State, Token, limits, slot_of_server,
 };
 
 use crate::assessment::Assessment;
@@ -135,6 +135,16 @@ impl Planner<'_> {
     /// Gives up the places that the table has kept for a rollback, once their new servers are
     /// proven.
     fn end_fallbacks(&mut self) {
+        for place @ (name, token) in self.unneeded_places().iter().take(STEPS_MAX) {
+            // The grants after an earlier stop can have ended this place.
+            if self.unneeded_places().contains(place) {
+                self.step(|_, draft| draft.stop(name, *token, "its replacement is proven", true));
+            }
+        }
+    }
+
+    /// The ended servers whose places are kept for a rollback from a proven server.
+    fn unneeded_places(&self) -> Vec<(InstanceName, Token)> {
         let proven = self.assessment.members.iter().filter(|member| member.is_proven);
         let servers = proven.map(|member| &member.server);
         let wanted = servers.filter(|server| self.call.service.has_version(&server.held.claim));
@@ -154,11 +164,8 @@ impl Planner<'_> {
         });
         places.extend(kept.map(|held| (held.name().clone(), held.token)));
 
-        for (name, token) in places.into_iter().unique_by(|(name, _)| name.clone()) {
-            if self.draft.state.allocation(&name).is_none() {
-                self.step(|_, draft| draft.stop(&name, token, "its replacement is proven", true));
-            }
-        }
+        places.retain(|(name, _)| self.draft.state.allocation(name).is_none());
+        places
     }
 
     // Rule 2.

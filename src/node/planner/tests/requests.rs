@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_identity::{Principal, Role, Scope};
-use portwarden_table::{Claim, Revision, make};
+use portwarden_table::{Claim, RequestKind, Revision, make};
 
 use super::world::{self, World};
+use crate::draft::{Draft, Unwanted};
 use crate::{Call, Service};
 
 #[test]
@@ -154,4 +155,23 @@ fn evicted_desired_state_stops_no_server_early() {
     }
     (0..100).for_each(|_| world.advance_one_second());
     assert_eq!(world.ready(), 3);
+}
+
+#[test]
+fn request_that_a_plan_makes_and_withdraws_is_never_sent() {
+    let mut world = World::default();
+    world.add_worker("w1", 1, 24);
+    let service = world::service("llm", 2, "v1", world::claim(1, None), 0);
+    let call = Call::new(Arc::new(service), make::origin_of("ann").caller);
+    let template = call.service.template.as_ref().unwrap();
+
+    let mut draft = Draft::new(&world.state, &call);
+    for slot in 0..2 {
+        let claim = template.claim_for(&call.slot(slot), draft.read_at);
+        draft.queue(claim, RequestKind::Ordinary).unwrap();
+    }
+    let waiting = draft.state.requests().next().unwrap().clone();
+    draft.withdraw(&waiting, Unwanted::Surplus).unwrap();
+
+    assert_eq!((draft.steps.stops.len(), draft.steps.len()), (0, 1));
 }
