@@ -26,8 +26,10 @@ pub struct QuotaChecker {
 impl QuotaChecker {
     /// Call this after each change of a quota or a team.
     pub fn on_quota(&mut self, state: &State) {
-        // A team also gets the servers of a new member, as they restart.
-        let own = state.quotas().filter(|(owner, _)| !owner.as_str().starts_with('@'));
+        // A server that restarts keeps its place, also if its caller has joined or left a team.
+        let own = state.quotas().filter(|(owner, _)| {
+            !owner.as_str().starts_with('@') && !has_any_in_team(state, owner.as_str())
+        });
         let allowed = own.filter_map(|(owner, quota)| {
             let held = state.usage_of(owner).gpus.max(gpus_with_guarantees(state, owner) as u64);
             Some((owner.clone(), quota.gpus?.max(held) as usize))
@@ -99,4 +101,11 @@ fn gpus_with_guarantees(state: &State, owner: &Owner) -> usize {
     let places = guarantees.flat_map(|guarantee| &guarantee.reservation.places);
     let all = held.chain(places.map(|place| (&place.worker, &place.gpus[..])));
     all.flat_map(|(on, gpus)| gpus.iter().map(move |gpu| (on, gpu.index))).sorted().dedup().count()
+}
+
+fn has_any_in_team(state: &State, caller: &str) -> bool {
+    let held = state.allocations_after(None).chain(state.vacancies().map(|kept| &kept.ended));
+    let held = held.map(|held| (&held.grant.by, &held.owner));
+    let mut all = held.chain(state.requests().map(|waits| (&waits.requested_by, &waits.owner)));
+    all.any(|(by, owner)| by.as_deref() == Some(caller) && owner.as_str() != caller)
 }

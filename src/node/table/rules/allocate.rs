@@ -331,6 +331,8 @@ impl Change<'_> {
         if has_competed {
             self.displace(&allocation, to.order_key);
             self.limit_excess_of(&allocation);
+        } else {
+            self.displace_hard_reservations(&allocation);
         }
         allocation
     }

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 
+use crate::levels::ROLLOUTS_LEVEL;
 use crate::limits::{
     LINES_MAX, PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR,
 };
@@ -218,6 +219,18 @@ impl Change<'_> {
             } else {
                 self.set_status(&head, Status::Waiting);
             }
+        }
+    }
+
+    /// Ends the hard reservations that overlap with a grant in its kept place. They wait for their
+    /// holders however long that takes, so they would keep their other resources idle for ever.
+    pub(crate) fn displace_hard_reservations(&mut self, held: &Allocation) {
+        if self.state.feature_level < ROLLOUTS_LEVEL {
+            return;
+        }
+        let is_broken = |head: &&Request| head.has_hard_reservation() && head.guarantee().is_none();
+        for head in self.state.heads_waiting_for(held).filter(is_broken).cloned().collect_vec() {
+            self.set_status(&head, Status::Waiting);
         }
     }
 }
