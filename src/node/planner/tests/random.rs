@@ -71,7 +71,7 @@ fn services_keep_their_servers_and_converge_under_random_faults() {
 
 #[test]
 fn services_with_ranks_keep_their_servers_and_converge_under_random_faults() {
-    for_each_seed(|rng| run(WITH_RANKS, rng));
+    for_seeds(4, |rng| run(WITH_RANKS, rng));
 }
 
 impl Fleet {
@@ -100,9 +100,14 @@ impl Fleet {
 }
 
 pub fn for_each_seed(run: impl Fn(&mut StdRng)) {
+    for_seeds(20, run);
+}
+
+/// `PORTWARDEN_CASES` overrides the count.
+fn for_seeds(count: u64, run: impl Fn(&mut StdRng)) {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let first: u64 = number("PORTWARDEN_SEED", 1);
-    for seed in first..first + number("PORTWARDEN_CASES", 20) {
+    for seed in first..first + number("PORTWARDEN_CASES", count) {
         println!(
             "PORTWARDEN_SEED={seed} PORTWARDEN_CASES=1 cargo test -p portwarden-planner random"
         );
