@@ -103,6 +103,7 @@ fn gpus_with_guarantees(state: &State, owner: &Owner) -> usize {
     all.flat_map(|(on, gpus)| gpus.iter().map(move |gpu| (on, gpu.index))).sorted().dedup().count()
 }
 
+/// Whether a team owns one of the caller's allocations, vacancies or requests.
 fn has_any_in_team(state: &State, caller: &str) -> bool {
     let held = state.allocations_after(None).chain(state.vacancies().map(|kept| &kept.ended));
     let held = held.map(|held| (&held.grant.by, &held.owner));

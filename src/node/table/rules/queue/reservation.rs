@@ -222,8 +222,8 @@ impl Change<'_> {
         }
     }
 
-    /// Ends the hard reservations that overlap with a grant in its kept place. They wait for their
-    /// holders however long that takes, so they would keep their other resources idle for ever.
+    /// Ends the hard reservations that overlap with `held`, which has just got its kept place.
+    /// Otherwise they would wait until `held` ends, and keep their other resources idle meanwhile.
     pub(crate) fn displace_hard_reservations(&mut self, held: &Allocation) {
         if self.state.feature_level < ROLLOUTS_LEVEL {
             return;
