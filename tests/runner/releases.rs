@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use serde_json::Value;
+
 use crate::cli::binary;
 use crate::cluster::Cluster;
 
@@ -37,4 +39,30 @@ pub fn unpack(archive: &Path) -> Cluster {
     let cluster = prepare_for_data();
     tar(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(cluster.dir()));
     cluster
+}
+
+/// Everything that the table contains, as the command line shows it.
+pub fn content(cluster: &Cluster) -> Value {
+    let list = |of: &[&str]| cluster.cli(&[of, &["list", "-o", "json"]].concat()).ok();
+    serde_json::json!([list(&[]), list(&["worker"]), list(&["lease"])])
+}
+
+/// Whether a value has everything that an earlier version returned. Later versions can add fields.
+pub fn includes(now: &Value, before: &Value) -> bool {
+    match (now, before) {
+        (Value::Object(now), Value::Object(before)) => before
+            .iter()
+            .all(|(name, before)| now.get(name).is_some_and(|now| includes(now, before))),
+        (Value::Array(now), Value::Array(before)) => {
+            now.len() == before.len()
+                && now.iter().zip(before).all(|(now, before)| includes(now, before))
+        }
+        _ => now == before,
+    }
+}
+
+/// The [`content`] that the release has recorded in its archive.
+pub fn stored_content(cluster: &Cluster) -> Value {
+    let json = std::fs::read(cluster.dir().join("content.json")).expect("the content");
+    serde_json::from_slice(&json).expect("JSON")
 }

@@ -197,6 +197,20 @@ fn unsupported_feature_level_is_an_error() {
 }
 
 #[test]
+fn restore_raises_only_the_levels_of_0_6_0_and_0_7_0() {
+    let mut blocks = blocks(&samples::state());
+    for level in 0..FEATURE_LEVEL_MIN {
+        blocks[0][3] = level as u8;
+        let mut decoder = StateDecoder::for_restore();
+        let decoded = blocks.iter().try_for_each(|block| decoder.block(block));
+        match level {
+            9 | 10 => assert!(decoded.is_ok() && decoder.finish().unwrap() == samples::state()),
+            found => assert_eq!(decoded, Err(CodecError::FeatureLevelTooOld { found })),
+        }
+    }
+}
+
+#[test]
 fn incomplete_or_reordered_blocks_are_an_error() {
     let whole = blocks(&samples::state());
     let n = whole.len();

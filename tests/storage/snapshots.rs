@@ -206,34 +206,22 @@ fn append(dir: &DataDir, range: std::ops::Range<u64>) {
     saved.recv().unwrap();
 }
 
+/// Versions 0.8.0 to 0.10.0 leave such a copy after a rise of the feature level.
 #[test]
-fn copy_of_the_newest_snapshot_takes_the_place_of_the_older_one() {
+fn copy_of_a_damaged_snapshot_is_used() {
     let temp = tempfile::tempdir().unwrap();
     let open = || DataDir::open(temp.path(), 1).unwrap();
-    let ends = |snapshots: &SnapshotStore| {
-        Vec::from_iter(snapshots.all().iter().map(|file| file.head().last.unwrap().index))
-    };
     let dir = open();
     append(&dir, 0..30);
-    let (log, snapshots) = (dir.log().unwrap(), dir.snapshots().unwrap());
-    let older = snapshots.write(&head(10), &State::default()).unwrap().path().to_path_buf();
-    let older_bytes = fs::read(&older).unwrap();
-    let newest = snapshots.write(&head(20), &State::default()).unwrap().path().to_path_buf();
+    let original = dir.snapshots().unwrap().write(&head(20), &State::default()).unwrap();
+    let path = original.path().to_path_buf();
+    drop((original, dir));
 
-    snapshots.replace_older_by_copy().unwrap();
-    log.purge(at(20));
-    assert_eq!((ends(&snapshots), log.bounds().0), (vec![20, 20], Some(at(20))));
-    drop((log, snapshots, dir));
+    fs::copy(&path, path.with_extension("copy.snap")).unwrap();
+    fs::write(&path, "damaged").unwrap();
 
-    // A crash has undone the removal of the older snapshot, and the original is damaged.
-    fs::write(&older, older_bytes).unwrap();
-    fs::write(&newest, "damaged").unwrap();
-    let snapshots = open().snapshots().unwrap();
-    assert_eq!(ends(&snapshots), [20, 10]);
-
-    snapshots.replace_older_by_copy().unwrap();
-    assert_eq!(ends(&snapshots), [20, 20]);
-    assert_eq!(files(&temp.path().join("snapshots"), "snap").len(), 2);
+    let newest = open().snapshots().unwrap().newest().unwrap();
+    assert_eq!(newest.head(), &head(20));
 }
 
 #[test]

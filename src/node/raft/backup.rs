@@ -60,7 +60,7 @@ impl Backup {
     pub fn read(path: &Path) -> Result<Backup, RestoreError> {
         let read = || {
             let file = SnapshotFile::read(path)?;
-            Ok(Backup { state: file.load()?, file })
+            Ok(Backup { state: file.load_for_restore()?, file })
         };
         read().map_err(|error| match error {
             StoreError::Damaged { path, what } => RestoreError::Unusable { path, what },

@@ -383,34 +383,14 @@ impl DataDir {
         Ok(self.log()?.is_pristine() && self.snapshots()?.newest().is_none())
     }
 
-    /// Returns a feature level below which the directory has no log entry and no snapshot, or
-    /// `None` if it has no data. Without a record, this reads the data and records the result.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError::Io`] if a file operation fails, and the errors of [`LogStore::read`].
-    pub fn oldest_level(&self) -> Result<Option<u32>, StoreError> {
-        if let Some(level) = oldest_level::recorded(&self.path) {
-            return Ok(Some(level));
-        }
-
-        // The log comes first, because a snapshot can replace its entries in the meantime.
-        let in_log = oldest_level::of_log(&self.log()?, &self.path)?;
-        let in_snapshots = oldest_level::of_snapshots(&self.snapshots()?.all())?;
-        let oldest = oldest_level::older(in_log, in_snapshots);
-        if let Some(level) = oldest {
-            self.record_oldest_level(level)?;
-        }
-        Ok(oldest)
-    }
-
-    /// Records that all log entries and snapshots below this feature level are durably removed.
+    /// Records that the directory has no data of a retired feature level. Opening it has checked
+    /// that, and this build stores no such data. Call this only once the directory has data.
     ///
     /// # Errors
     ///
     /// [`StoreError::Io`] if the file cannot be written.
-    pub fn record_oldest_level(&self, level: u32) -> Result<(), StoreError> {
-        oldest_level::record(&self.path, level)
+    pub fn record_supported_level(&self) -> Result<(), StoreError> {
+        oldest_level::record_supported(&self.path)
     }
 
     /// Opens the log. The first call reads and checks all of it.

@@ -5,7 +5,7 @@
 //! DATA_DIR/identity     node id, incarnation and cluster id              (`dir`)
 //! DATA_DIR/proposal     the new cluster that the node has agreed to      (`proposal`)
 //! DATA_DIR/suspicion    an acknowledgement that the node may have lost   (`progress`)
-//! DATA_DIR/oldest-level the lowest feature level of the data below       (`oldest_level`)
+//! DATA_DIR/oldest-level no data below has a lower feature level          (`oldest_level`)
 //! DATA_DIR/log/         a sled database: log entries, vote, committed
 //!                       and purged positions                             (`log`)
 //! DATA_DIR/log/journal  write-ahead journal in front of sled             (`journal`)

@@ -35,21 +35,23 @@ const LOG_COPY: &str = "log.copy";
 /// Maximum size of the log entries that are read at once.
 const READ_BYTES: usize = 4 << 20;
 
-/// Returns the recorded level. An unreadable record counts as missing, which only causes another
-/// inspection.
-pub(super) fn recorded(dir: &Path) -> Option<u32> {
-    let text = open_regular_file(&dir.join(FILE)).and_then(io::read_to_string).ok()?;
-    text.trim_end().parse().ok()
+/// An unreadable record counts as missing, which only causes another inspection.
+fn has_supported_record(dir: &Path) -> bool {
+    let text = open_regular_file(&dir.join(FILE)).and_then(io::read_to_string).unwrap_or_default();
+    text.trim_end().parse().is_ok_and(|level: u32| level >= FEATURE_LEVEL_MIN)
 }
 
-pub(super) fn record(dir: &Path, level: u32) -> Result<(), StoreError> {
-    replace_file(dir, FILE, &format!("{level}\n"))
+pub(super) fn record_supported(dir: &Path) -> Result<(), StoreError> {
+    if has_supported_record(dir) {
+        return Ok(());
+    }
+    replace_file(dir, FILE, &format!("{FEATURE_LEVEL_MIN}\n"))
 }
 
 /// Fails, and leaves all files as they are, if a directory has data of a retired level. It also
 /// fails if the directory needs an inspection, and is exposed or locked.
 pub(super) fn check(dir: &Path) -> Result<(), StoreError> {
-    if recorded(dir).is_some_and(|level| level >= FEATURE_LEVEL_MIN) {
+    if has_supported_record(dir) {
         return Ok(());
     }
 
@@ -61,7 +63,7 @@ pub(super) fn check(dir: &Path) -> Result<(), StoreError> {
         Some(found) if found < FEATURE_LEVEL_MIN => {
             Err(StoreError::RetiredData { path: dir.into(), found })
         }
-        Some(found) => record(dir, found),
+        Some(_) => record_supported(dir),
         None => Ok(()),
     }
 }
@@ -95,7 +97,7 @@ fn inspect(dir: &Path) -> Result<Option<u32>, StoreError> {
     remove_copy(&copy)?;
 
     match found {
-        Ok(in_log) => Ok(older(in_log, of_snapshots(&snapshots)?)),
+        Ok(in_log) => Ok(in_log.into_iter().chain(of_snapshots(&snapshots)?).min()),
         Err(StoreError::Damaged { .. }) => Ok(None),
         Err(error) => Err(error),
     }
@@ -122,26 +124,22 @@ fn remove_copy(copy: &Path) -> Result<(), StoreError> {
     }
 }
 
-pub(super) fn older(first: Option<u32>, second: Option<u32>) -> Option<u32> {
-    first.into_iter().chain(second).min()
-}
-
 /// Skips a snapshot whose table cannot be decoded, because no node can use it.
-pub(super) fn of_snapshots(snapshots: &[SnapshotFile]) -> Result<Option<u32>, StoreError> {
-    let mut oldest = None;
+fn of_snapshots(snapshots: &[SnapshotFile]) -> Result<Option<u32>, StoreError> {
+    let mut levels = Vec::new();
     for snapshot in snapshots {
         match snapshot.feature_level() {
-            Ok(level) => oldest = older(oldest, Some(level)),
+            Ok(level) => levels.push(level),
             Err(StoreError::Damaged { .. }) => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(oldest)
+    Ok(levels.into_iter().min())
 }
 
 /// Returns the level at the beginning of the log, if an entry shows it. Otherwise all entries have
 /// the level of the snapshots. `path` is only used in messages.
-pub(super) fn of_log(log: &LogStore, path: &Path) -> Result<Option<u32>, StoreError> {
+fn of_log(log: &LogStore, path: &Path) -> Result<Option<u32>, StoreError> {
     let mut next = 0;
     loop {
         let records = log.read(next..u64::MAX, READ_BYTES)?;
@@ -157,7 +155,7 @@ pub(super) fn of_log(log: &LogStore, path: &Path) -> Result<Option<u32>, StoreEr
 }
 
 /// Returns the level of the log up to this entry, if the entry bootstraps the cluster or raises its
-/// level. A cluster rises by one level at a time, because a release supports only two.
+/// level. A cluster left a retired level only for the next one, so the result is exact for those.
 fn level_up_to(record: &LogRecord) -> Result<Option<u32>, codec::CodecError> {
     Ok(match codec::decode_payload(&record.payload)? {
         Payload::Membership(membership) if record.at.index == 0 => {
@@ -278,17 +276,17 @@ mod tests {
 
         DataDir::open(temp.path(), 1).unwrap();
 
-        assert_eq!(recorded(temp.path()), Some(FEATURE_LEVEL_MIN));
+        assert!(has_supported_record(temp.path()));
         assert!(!temp.path().join(LOG_COPY).exists());
     }
 
-    /// The previous version could still use the directory to join a cluster of the retired level.
+    /// An older version could still use the directory to join a cluster of a retired level.
     #[test]
     fn empty_directory_gets_no_record() {
         let temp = tempfile::tempdir().unwrap();
         for _ in 0..2 {
-            assert_eq!(DataDir::open(temp.path(), 1).unwrap().oldest_level().unwrap(), None);
+            DataDir::open(temp.path(), 1).unwrap();
         }
-        assert_eq!(recorded(temp.path()), None);
+        assert!(!temp.path().join(FILE).exists());
     }
 }

@@ -16,7 +16,7 @@
 //!   with an error in the log, and the next older one is used.
 //! - The newest two snapshots are kept, and the log reaches back to the older one ([`Coverage`]).
 //! - A snapshot from a peer replaces all existing ones.
-//! - After a rise of the feature level, a copy of the newest snapshot replaces the older one.
+//! - A directory of 0.10.0 or earlier can have a copy of the newest one in place of the older one.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -141,7 +141,19 @@ impl SnapshotFile {
         if let Some(state) = self.0.verified.lock().take() {
             return Ok(state);
         }
-        let mut decoder = StateDecoder::default();
+        self.decode(StateDecoder::default())
+    }
+
+    /// Like [`SnapshotFile::load`], but only for a restore: see [`StateDecoder::for_restore`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`SnapshotFile::load`].
+    pub fn load_for_restore(&self) -> Result<State, StoreError> {
+        self.decode(StateDecoder::for_restore())
+    }
+
+    fn decode(&self, mut decoder: StateDecoder) -> Result<State, StoreError> {
         self.blocks(|kind, data| match kind {
             RECORDS => decoder.block(data).map_err(StoreError::codec(&self.0.path)),
             _ => Ok(()),
@@ -544,39 +556,6 @@ impl SnapshotStore {
         let file = self.persist(temp.into_temp_path(), &self.shared.dir.join(name(head)))?;
         self.add(&mut self.files(), file.clone())?;
         Ok(file)
-    }
-
-    /// Replaces the older snapshot by a copy of the newest one. The log can then be purged up to
-    /// the newest snapshot, and the node still survives the damage of one file.
-    ///
-    /// Afterwards, every snapshot is at least as new as the newest one at the time of the call.
-    ///
-    /// # Errors
-    ///
-    /// - [`StoreError::Io`] if the copy cannot be written, or the older snapshot cannot be deleted.
-    /// - The errors of [`SnapshotFile::read`], because the copy is read back.
-    pub fn replace_older_by_copy(&self) -> Result<(), StoreError> {
-        let dir = &self.shared.dir;
-        let Some(newest) = self.newest() else { return Ok(()) };
-
-        // The name of a copy sorts directly before that of its original. If the original was
-        // damaged, the newest snapshot is itself a copy.
-        let mut path = dir.join(name(newest.head()));
-        if path == newest.path() {
-            path.set_extension(format!("copy.{SUFFIX}"));
-        }
-
-        let copy = self.persist(self.copy_to_temp(&newest)?, &path)?;
-
-        let mut files = self.files();
-        if files.iter().any(|file| file.head() == copy.head()) {
-            self.add(&mut files, copy)?;
-        } else {
-            // Later snapshots have replaced the original in the meantime.
-            remove(&[copy])?;
-        }
-        drop(files);
-        sync_dir(dir)
     }
 
     /// Adds a stored snapshot, and deletes all but the newest two.

@@ -405,7 +405,7 @@ impl Summary {
         Ok(Summary {
             cluster_id: backup.cluster_id().to_string(),
             format: portwarden_storage::codec::VERSION,
-            feature_level: state.feature_level,
+            feature_level: backup.file.feature_level()?,
             revision: state.revision.0,
             log_index: head.last.map_or(0, |at| at.index),
             workers: state.worker_count() as u64,

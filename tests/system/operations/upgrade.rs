@@ -19,7 +19,9 @@ use portwarden_runner::cli::binary;
 use portwarden_runner::cluster::{Cluster, connect_client};
 use portwarden_runner::json::assert_unique;
 use portwarden_runner::load::{Load, failed_calls, under_load_of};
-use portwarden_runner::releases::{RELEASES, baseline, prepare_for_data, tar, unpack};
+use portwarden_runner::releases::{
+    RELEASES, baseline, content, includes, prepare_for_data, stored_content, tar, unpack,
+};
 use portwarden_runner::spawned::{Spawned, free_ports, server};
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::{get, wait_until_bound, worker_here};
@@ -434,26 +436,6 @@ const MORE: usize = 50;
 /// The data directory of the node, a backup, and a list of the content. An archive has these files.
 const DATA: [&str; 3] = ["node-1", "backup.snap", "content.json"];
 
-/// Everything that the table contains, as the command line shows it.
-fn content(cluster: &Cluster) -> Value {
-    let list = |of: &[&str]| cluster.cli(&[of, &["list", "-o", "json"]].concat()).ok();
-    serde_json::json!([list(&[]), list(&["worker"]), list(&["lease"])])
-}
-
-/// Whether a value has everything that an earlier version returned. Later versions can add fields.
-fn includes(now: &Value, before: &Value) -> bool {
-    match (now, before) {
-        (Value::Object(now), Value::Object(before)) => before
-            .iter()
-            .all(|(name, before)| now.get(name).is_some_and(|now| includes(now, before))),
-        (Value::Array(now), Value::Array(before)) => {
-            now.len() == before.len()
-                && now.iter().zip(before).all(|(now, before)| includes(now, before))
-        }
-        _ => now == before,
-    }
-}
-
 /// Writes data with the baseline, and crashes its node.
 fn write_data(program: &Path) -> Cluster {
     let mut cluster = prepare_for_data();
@@ -479,8 +461,7 @@ fn write_data(program: &Path) -> Cluster {
 
 /// Continues with the data of a release.
 fn continue_with_data(mut cluster: Cluster) {
-    let before = std::fs::read(cluster.dir().join("content.json")).expect("the content");
-    let before: Value = serde_json::from_slice(&before).expect("JSON");
+    let before = stored_content(&cluster);
     let assert_kept = |cluster: &Cluster| {
         let now = content(cluster);
         assert!(includes(&now, &before), "{before}\n{now}");

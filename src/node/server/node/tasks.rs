@@ -17,7 +17,7 @@ use crate::history::copy_missing;
 use crate::leader::sweeper::idle;
 use crate::leader::{dispatcher, ticker, timers};
 use crate::membership::{maintenance, sizing};
-use crate::replica::{Replica, compaction, old_levels};
+use crate::replica::{Replica, compaction, level_record};
 use crate::requests::read_rounds::Rounds;
 use crate::requests::watch::Hub;
 use crate::requests::{backups, follower_reads};
@@ -75,7 +75,7 @@ pub(super) fn spawn_required(parts: &Parts, log: LogStore, follower_rounds: Roun
     );
     spawn_critical("the review of idle GPUs", idle::run(parts.sweeper.clone()));
     spawn_critical("compaction", compaction::run(replica.clone(), config.clone(), log));
-    spawn_critical("the removal of old feature levels", old_levels::run(replica.clone()));
+    spawn_critical("the record of the feature level", level_record::run(replica.clone()));
 }
 
 /// Spawns the tasks that the settings can disable.

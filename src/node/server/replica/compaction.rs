@@ -43,9 +43,8 @@ pub(crate) async fn run(replica: Arc<Replica>, config: Arc<NodeConfig>, log: Log
     let mut since = 0;
     let mut requested = false;
     // Whether this node has already written its first, shortened span. Starts again after a
-    // restart, when a peer sends a snapshot, and when the feature level rises.
+    // restart, and when a peer sends a snapshot.
     let mut staggered = false;
-    let mut level = None;
 
     while replica.runs() {
         every.tick().await;
@@ -71,13 +70,6 @@ pub(crate) async fn run(replica: Arc<Replica>, config: Arc<NodeConfig>, log: Log
             staggered = requested || staggered && metrics.purged < metrics.snapshot;
             newest = now;
             requested = false;
-        }
-
-        // A rise makes all members write a snapshot at the same point of the log.
-        let level_now = Some(replica.with_state(|state| state.feature_level));
-        if level != level_now {
-            level = level_now;
-            staggered = false;
         }
 
         // Request the next snapshot once the log has grown by a span of bytes or of entries.

@@ -6,7 +6,7 @@
 pub(crate) mod compaction;
 pub(crate) mod failures;
 pub(crate) mod last_change;
-pub(crate) mod old_levels;
+pub(crate) mod level_record;
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,14 +3,13 @@
 
 use std::hint::black_box;
 use std::num::NonZero;
+use std::ops::Range;
 use std::sync::{Arc, mpsc};
 use std::{mem, thread};
 
 use parking_lot::Mutex;
 use portwarden_planted::{self as planted, Bug};
-use portwarden_table::{
-    Allocation, FEATURE_LEVEL, FEATURE_LEVEL_MIN, Header, Record, State, StateBuilder,
-};
+use portwarden_table::{Allocation, FEATURE_LEVEL, FEATURE_LEVEL_MIN, Record, State, StateBuilder};
 use portwarden_util::blocking_threads_disabled;
 
 use super::value::{CodecError, Kind, append, decode_part};
@@ -248,13 +247,24 @@ pub fn decode_feature_level(first_block: &[u8]) -> Result<u32, CodecError> {
     }
 }
 
+/// The feature levels of 0.6.0 and 0.7.0. Raising them changed only the queue, which a restore
+/// drops.
+const RESTORABLE_LEVELS: Range<u32> = 9..FEATURE_LEVEL_MIN;
+
 /// Decodes the blocks written by [`encode_state`]. They must be passed in the same order.
 #[derive(Debug, Default)]
 pub struct StateDecoder {
     builder: StateBuilder,
+    is_for_restore: bool,
 }
 
 impl StateDecoder {
+    /// A decoder that also accepts a table of 0.6.0 or 0.7.0, and raises it to the lowest supported
+    /// feature level. No log may be applied to the result, because its entries had other rules.
+    pub fn for_restore() -> StateDecoder {
+        StateDecoder { is_for_restore: true, ..StateDecoder::default() }
+    }
+
     /// Decodes the next block.
     ///
     /// # Errors
@@ -267,19 +277,23 @@ impl StateDecoder {
         let kind = Kind::SnapshotRecord;
         let mut rest = kind.strip_prefix(bytes)?;
         while !rest.is_empty() {
-            let record: Record;
+            let mut record: Record;
             (record, rest) = decode_part(kind, rest)?;
-            if let Record::Header(Header { feature_level: found, .. }) = record {
-                if found > FEATURE_LEVEL {
-                    return Err(CodecError::FeatureLevel { found, known: FEATURE_LEVEL });
-                }
-                if found < FEATURE_LEVEL_MIN {
-                    return Err(CodecError::FeatureLevelTooOld { found });
-                }
+            if let Record::Header(header) = &mut record {
+                header.feature_level = self.supported_level(header.feature_level)?;
             }
             self.builder.add(record).map_err(|why| kind.malformed(why))?;
         }
         Ok(())
+    }
+
+    fn supported_level(&self, found: u32) -> Result<u32, CodecError> {
+        match found {
+            FEATURE_LEVEL_MIN..=FEATURE_LEVEL => Ok(found),
+            _ if self.is_for_restore && RESTORABLE_LEVELS.contains(&found) => Ok(FEATURE_LEVEL_MIN),
+            ..FEATURE_LEVEL_MIN => Err(CodecError::FeatureLevelTooOld { found }),
+            _ => Err(CodecError::FeatureLevel { found, known: FEATURE_LEVEL }),
+        }
     }
 
     /// Returns the table.
