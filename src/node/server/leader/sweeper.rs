@@ -12,7 +12,9 @@
 
 mod evidence;
 pub(crate) mod idle;
+mod instances;
 mod lost_grants;
+mod report;
 pub(crate) mod samples;
 #[cfg(test)]
 mod tests;
@@ -31,9 +33,9 @@ use portwarden_table::{
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use self::evidence::SampleContext;
-pub use self::evidence::{Drift, GpuUse, InUse, Sample};
 pub use self::lost_grants::LostGrant;
+use self::report::SampleContext;
+pub use self::report::{Drift, GpuUse, InUse, Sample};
 use self::samples::Samples;
 use super::timer_queue::Timers;
 use crate::common::config::Lifecycle;

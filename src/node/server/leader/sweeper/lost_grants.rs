@@ -8,7 +8,7 @@
 use portwarden_planted::{self as planted, Bug};
 use portwarden_table::{InstanceName, Quarantine};
 
-use super::evidence::{InUse, Sample};
+use super::report::{InUse, Sample};
 
 /// The beginning of the reason of such a GPU's quarantine. The table stores no kind of quarantine.
 const REASON: &str = "withheld after a restore";

@@ -14,9 +14,9 @@ use portwarden_table::{
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::evidence::{
-    Drift, SampleContext, WorkerEvidence, attributed_gpus, is_vacated, orphaned,
-};
+use super::evidence::{WorkerEvidence, attributed_gpus};
+use super::instances::{is_vacated, orphaned};
+use super::report::{Drift, SampleContext};
 use super::usage::{Measurement, Measurements};
 use crate::common::problem::{Holder, Problem};
 

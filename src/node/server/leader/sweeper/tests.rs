@@ -25,7 +25,8 @@ use portwarden_table::{
     ReclaimReason, ReleaseReason, State, Token, WorkerSpec, apply,
 };
 
-use super::evidence::{COMMANDS_MAX, InUse, RECLAIMS_MAX};
+use super::evidence::{COMMANDS_MAX, RECLAIMS_MAX};
+use super::report::InUse;
 use super::samples::Sweeps;
 use super::usage::IDLE_MARK_DELAY;
 use super::*;

@@ -16,7 +16,8 @@ use portwarden_table::{
 };
 use tokio::time::Instant;
 
-use super::evidence::{GpuUse, excess_memory};
+use super::evidence::excess_memory;
+use super::report::GpuUse;
 
 /// A held GPU is marked as idle after this time without work. It exceeds the time to download and
 /// load most models.
