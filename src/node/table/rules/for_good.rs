@@ -209,7 +209,7 @@ impl Change<'_> {
     }
 
     /// Ends these vacancies. Returns false if there are none.
-    fn give_up(&mut self, vacancies: Vec<Arc<Vacancy>>) -> bool {
+    pub(super) fn give_up(&mut self, vacancies: Vec<Arc<Vacancy>>) -> bool {
         for vacancy in &vacancies {
             self.forfeit_vacancy(&vacancy.key());
             self.events.push(Event::VacancyEnded(vacancy.clone()));

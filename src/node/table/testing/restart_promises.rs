@@ -28,7 +28,7 @@ pub(super) fn check_step(before: &State, events: &[Event], after: &State) -> Res
     for vacancy in before.vacancies() {
         let is_gone = find(after, vacancy).is_none();
         if is_gone && !events.iter().any(|event| may_end(before, vacancy, event)) {
-            return Err(format!("{vacancy} has lost its place"));
+            return Err(format!("{vacancy} has lost its place by {events:?}"));
         }
         for event in events {
             if let Event::Allocated(held) = event {

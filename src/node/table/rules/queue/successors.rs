@@ -168,10 +168,7 @@ impl Change<'_> {
             to.order_key = request.order_key();
         }
         if self.state.feature_level >= ROLLOUTS_LEVEL {
-            for slot in self.state.vacancies_for(&request).map(|own| own.key()).collect::<Vec<_>>()
-            {
-                self.forfeit_vacancy(&slot);
-            }
+            self.give_up(self.state.vacancies_for(&request).cloned().collect());
         }
         self.dequeue(&request, Departure::Stopped { reason: "superseded".into() });
     }
