@@ -25,6 +25,8 @@ const LOAD_S: u64 = 10;
 const STOP_S: u64 = 4;
 /// The default of `run --start-timeout` is longer, which would only make the scripts slow.
 const START_TIMEOUT_S: u64 = 60;
+/// More commands `Dispatch` after one change mean that a head changes back and forth.
+const DISPATCHES_MAX: u32 = 10_000;
 
 pub struct Replica {
     pub call: Call,
@@ -173,7 +175,9 @@ impl World {
     /// Applies a command, serves the queue, and records the grants.
     pub fn apply_as(&mut self, origin: &Origin, command: &Command) -> Result<Outcome, Refusal> {
         let outcome = self.apply_one(origin, command);
+        let mut dispatches = 0..DISPATCHES_MAX;
         while self.state.needs_dispatch() {
+            dispatches.next().expect("the queue settles");
             self.apply_one(&ORIGIN, &Command::Dispatch).expect("it is never refused");
         }
         if self.checks_table {

@@ -28,6 +28,7 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 
 use super::budget::Budget;
+use super::claimant::{Access, QueueSearch};
 use crate::levels::ROLLOUTS_LEVEL;
 use crate::state::State;
 use crate::state::servers::is_same_service;
@@ -147,10 +148,11 @@ impl State {
         // Several claims can want the same GPU. Only the largest of them has to be checked.
         for worker in head.reserved_workers().filter_map(|name| self.worker(name)) {
             let (claims, places): (Vec<_>, Vec<_>) = head.reserved_on(&worker.name).unzip();
-            let others = self.vacancies_on(&worker.name).filter(|v| !self.is_kept_for(v, head));
-            let ended = others.map(|vacancy| &*vacancy.ended);
-            let restarting =
-                ended.filter(|held| held.priority >= head.priority && stays(held)).collect_vec();
+            let denied = self.vacancies_on(&worker.name).filter(|vacancy| {
+                QueueSearch::of(self, head).access_to_vacancy(vacancy) == Access::Denied
+            });
+            let ended = denied.map(|vacancy| &*vacancy.ended);
+            let restarting = ended.filter(|held| stays(held)).collect_vec();
 
             for gpu in &worker.gpus {
                 let wanted =

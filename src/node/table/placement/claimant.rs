@@ -35,6 +35,7 @@ use crate::values::counted_resources::Counted;
 use crate::values::names::{InstanceName, Millis, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::request::{OrderKey, Request, RequestOptions};
+use crate::values::vacancy::Vacancy;
 
 /// A claimant's search for the places of its claims. `queue_search.rs` has the algorithms.
 #[derive(Clone, Copy)]
@@ -104,26 +105,8 @@ impl<'a> QueueSearch<'a> {
 
     /// Decides whether the claimant may use a kept place.
     pub(crate) fn access_to(self, kept: KeptPlace<'_>, budget: &mut Budget) -> Access {
-        let state = self.state;
         match kept {
-            KeptPlace::Vacancy(vacancy) => match self.claimant {
-                Claimant::Waiting(request) | Claimant::BlockedRestart(request)
-                    if state.is_kept_for(vacancy, request) =>
-                {
-                    Access::Own
-                }
-                Claimant::BlockedRestart(request) if state.yields_to(vacancy, request) => {
-                    Access::Yielded
-                }
-                _ if *self.owner == vacancy.ended.owner
-                    && self.claims.iter().any(|claim| state.is_left_to(vacancy, claim)) =>
-                {
-                    Access::Own
-                }
-                _ if self.rank == Rank::Preemptible && state.is_lent(vacancy) => Access::Borrows,
-                _ if self.rank > Rank::Priority(vacancy.ended.priority) => Access::Outranks,
-                _ => Access::Denied,
-            },
+            KeptPlace::Vacancy(vacancy) => self.access_to_vacancy(vacancy),
             KeptPlace::Fallback(server, _) => {
                 if self.is_of_service(server) {
                     Access::Own
@@ -146,6 +129,28 @@ impl<'a> QueueSearch<'a> {
                     Access::Denied
                 }
             }
+        }
+    }
+
+    pub(super) fn access_to_vacancy(self, vacancy: &Vacancy) -> Access {
+        let state = self.state;
+        match self.claimant {
+            Claimant::Waiting(request) | Claimant::BlockedRestart(request)
+                if state.is_kept_for(vacancy, request) =>
+            {
+                Access::Own
+            }
+            Claimant::BlockedRestart(request) if state.yields_to(vacancy, request) => {
+                Access::Yielded
+            }
+            _ if *self.owner == vacancy.ended.owner
+                && self.claims.iter().any(|claim| state.is_left_to(vacancy, claim)) =>
+            {
+                Access::Own
+            }
+            _ if self.rank == Rank::Preemptible && state.is_lent(vacancy) => Access::Borrows,
+            _ if self.rank > Rank::Priority(vacancy.ended.priority) => Access::Outranks,
+            _ => Access::Denied,
         }
     }
 

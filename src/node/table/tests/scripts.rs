@@ -27,6 +27,9 @@ use portwarden_identity::CertificateId;
 
 use super::*;
 
+/// More commands `Dispatch` after one line mean that a head changes back and forth.
+const DISPATCHES_MAX: u32 = 100;
+
 /// A line of a script. A command has the name of its [`Command::kind`]. A missing `token` is the
 /// current one, and a missing `version` turns the check off.
 #[derive(goldenscript::Command)]
@@ -644,7 +647,7 @@ impl Runner {
         if table.events.is_empty() {
             text += " (no change)";
         }
-        loop {
+        for _ in 0..DISPATCHES_MAX {
             let events: Vec<_> = table.events.iter().map(describe_event).collect();
             if !events.is_empty() {
                 write!(text, "\n  @{} {}", table.state.revision, events.join("; "))?;
@@ -655,6 +658,7 @@ impl Runner {
             }
             table.ok(Command::Dispatch);
         }
+        panic!("the queue does not settle: {text}")
     }
 }
 
