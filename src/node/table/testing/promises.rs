@@ -700,7 +700,8 @@ fn has_hard_reservation(request: &Request) -> bool {
 
 fn is_equal(a: &Request, b: &Request) -> bool {
     let asks = |c: &Arc<Claim>| {
-        (c.placement.clone(), c.ports.clone(), c.gpus.clone(), c.cpus, c.memory_bytes)
+        let workers = (c.placement.clone(), c.exclusions.clone());
+        (workers, c.ports.clone(), c.gpus.clone(), c.cpus, c.memory_bytes)
     };
     let has_own_line = [a, b]
         .iter()

@@ -17,7 +17,11 @@ pub(super) fn check_step(before: &State, events: &[Event], after: &State) -> Res
         if is_late || vacancy.until <= now || vacancy.until > until {
             return Err(format!("{vacancy} is awaited for too long"));
         }
-        if old.is_some() && vacancy.until < until {
+        // The tick in which its server's place expires no longer pauses the place of a dropped rank.
+        let has_lost_server =
+            before.is_kept_for_rollback(vacancy) && !after.is_kept_for_rollback(vacancy);
+        let earliest = old.map(|old| if has_lost_server { old.until } else { until });
+        if earliest.is_some_and(|earliest| vacancy.until < earliest) {
             return Err(format!("{vacancy} has lost time"));
         }
         if old.is_none() && !events.iter().any(|event| may_begin(vacancy, event)) {
