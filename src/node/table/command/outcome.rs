@@ -213,7 +213,7 @@ pub enum Event {
     /// The time limit, the priority, the notice, the health or `worker_lost` of an allocation
     /// changed, or a part of its worker's spec that the API shows with it.
     Updated(Arc<Allocation>),
-    /// A release, a stop or a successor has ended a vacancy. Its other ends follow from other events.
+    /// A release, a stop or a successor has ended a vacancy. Other ends follow from other events.
     VacancyEnded(Arc<Vacancy>),
     /// An operator has confirmed credentials that the cluster had inherited.
     CredentialsConfirmed,

@@ -117,6 +117,7 @@ impl State {
             server.grant.by == head.requested_by
                 && is_same_service(wanted, &server.claim)
                 && server.stop.is_none()
+                && !server.overdue
         };
         if !head.is_placeholder() || !self.is_server(held) || !is_running(held) {
             return false;

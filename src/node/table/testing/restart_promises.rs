@@ -17,7 +17,7 @@ pub(super) fn check_step(before: &State, events: &[Event], after: &State) -> Res
         if is_late || vacancy.until <= now || vacancy.until > until {
             return Err(format!("{vacancy} is awaited for too long"));
         }
-        // The tick in which its server's place expires no longer pauses the place of a dropped rank.
+        // A dropped rank's place is not paused by the tick in which its server's place expires.
         let has_lost_server =
             before.is_kept_for_rollback(vacancy) && !after.is_kept_for_rollback(vacancy);
         let earliest = old.map(|old| if has_lost_server { old.until } else { until });

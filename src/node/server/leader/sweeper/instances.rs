@@ -1,5 +1,6 @@
 //! What a single sample shows about the instance of one allocation: whether it seems to be gone,
-//! and how much more evidence that needs. [`super::evidence`] lists the rules, and counts the samples.
+//! and how much more evidence that needs. [`super::evidence`] lists the rules, and counts the
+//! samples.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ pub(super) enum Proof {
 /// The result of a rule that applies: the proof that is needed, and the reason to record.
 pub(super) type Evidence = (Proof, String);
 
-/// Decides whether a sample suggests that an allocation is gone, by the rules in [`super::evidence`].
+/// Decides whether a sample suggests that an allocation is gone.
 pub(super) fn end_evidence(
     held: &Allocation,
     context: SampleContext<'_>,
@@ -231,7 +232,7 @@ impl<'a> Facts<'a> {
     }
 }
 
-/// The rules, in their order of precedence. Each relies on the guards before it in [`end_evidence`].
+/// The rules, by precedence. Each relies on the guards before it in [`end_evidence`].
 impl Facts<'_> {
     fn cgroup_is_empty(&self) -> Option<Evidence> {
         let applies = self.cgroup_empty && self.gpus.count_as_vacant() && !is_hold(self.held);

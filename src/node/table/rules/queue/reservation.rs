@@ -167,6 +167,9 @@ impl Change<'_> {
     pub(super) fn reserve(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) {
         let found = self.with_budget(|state, budget| find(state, head, changed, budget));
         let Some((places, own_competitors)) = found else { return };
+        if !self.could_keep(head, &places) {
+            return;
+        }
         if self.continue_turn_before(head, &places) {
             return;
         }
@@ -184,6 +187,17 @@ impl Change<'_> {
             self.set_status(competitor, Status::Waiting);
         }
         self.displace_lower_priorities(head);
+    }
+
+    /// Whether the head's next scan would leave it a reservation of these places. If the search
+    /// ever disagreed with that scan, the leader would write their changes to the log without end.
+    fn could_keep(&mut self, head: &Request, places: &[Place]) -> bool {
+        if self.state.feature_level < ROLLOUTS_LEVEL {
+            return true;
+        }
+        let reservation = Reservation { places: places.to_vec(), is_hard: false };
+        let reserved = Request { status: Status::Reserved(Arc::new(reservation)), ..head.clone() };
+        self.with_budget(|state, budget| state.can_be_met(&reserved, None, budget))
     }
 
     /// Ends competing reservations of lower priorities, the last in the order first, until the
