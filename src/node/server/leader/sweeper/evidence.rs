@@ -159,7 +159,7 @@ pub(super) struct WorkerEvidence {
     /// Allocations that show no sign of life and to which no rule applies, with their tokens and
     /// since when.
     unprovable: BTreeMap<InstanceName, (Token, Instant)>,
-    /// The end of each [`Allocation::reclaim_grace`], counted from the first sample after the
+    /// The end of each `Allocation::reclaim_grace`, counted from the first sample after the
     /// stop. It restarts with the series of samples, because an outage may have kept the stop from
     /// the holder. A gap of up to `worker_lost_after` still counts.
     grace_ends: BTreeMap<(InstanceName, Token), Instant>,
