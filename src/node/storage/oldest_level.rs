@@ -155,7 +155,7 @@ fn of_log(log: &LogStore, path: &Path) -> Result<Option<u32>, StoreError> {
 }
 
 /// Returns the level of the log up to this entry, if the entry bootstraps the cluster or raises its
-/// level. A cluster left a retired level only for the next one, so the result is exact for those.
+/// level. The result is exact for a retired level, because no version could skip the next one.
 fn level_up_to(record: &LogRecord) -> Result<Option<u32>, codec::CodecError> {
     Ok(match codec::decode_payload(&record.payload)? {
         Payload::Membership(membership) if record.at.index == 0 => {

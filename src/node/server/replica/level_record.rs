@@ -15,7 +15,8 @@ use crate::common::ticks::ticks;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn run(replica: Arc<Replica>) {
-    // An older version could still fill an empty directory with the data of a retired level.
+    // Wait for the first entry: an older version could still fill an empty directory with the data
+    // of a retired level.
     let mut every = ticks(CHECK_INTERVAL);
     while replica.view.with_table(|table| table.applied.is_none()) {
         if !replica.runs() {

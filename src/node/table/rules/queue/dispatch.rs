@@ -326,7 +326,8 @@ impl Change<'_> {
 }
 
 impl State {
-    /// A drain lets the replacements of its shares fit at an exact quota.
+    /// Servers that share a GPU may move at an exact quota once their worker drains. So this
+    /// schedules the heads that the quotas of their owners block.
     fn schedule_quotas_of_draining(&mut self, worker: &Worker) {
         if self.feature_level < ROLLOUTS_LEVEL || worker.phase != WorkerPhase::Draining {
             return;
