@@ -15,7 +15,9 @@
 //! an hour passes                web.a is evicted
 //! ```
 //!
-//! If the quota has room for the server at its deadline, it keeps running.
+//! If the quota has room for the server at its deadline, it keeps running. An exempt server
+//! needs that room beside the owner's other exempt ones.
+//!
 //! `tests/scripts/beyond_quota` runs these cases.
 
 use std::slice;
@@ -64,7 +66,8 @@ impl Change<'_> {
 
     /// Evicts the allocations that exceed a quota at their deadlines.
     pub(super) fn enforce_quota_deadlines(&mut self) {
-        for _ in 0..EXPIRIES_PER_TICK_MAX {
+        let mut examined = 0;
+        while examined < EXPIRIES_PER_TICK_MAX {
             let first = self.state.indexes.quota_deadlines.get_min();
             let due = first.filter(|(deadline, _)| *deadline <= self.state.clock.now);
             let Some(held) = due.and_then(|(_, name)| self.state.allocation(name)).cloned() else {
@@ -72,6 +75,7 @@ impl Change<'_> {
             };
 
             self.work += 1;
+            examined += 1 + self.state.exempt_beside(&held).count();
             if self.state.is_beyond_quota(&held) {
                 let reason = "a replacement has kept its owner above the quota for an hour";
                 self.ask_to_stop(&held, StopCause::Evicted, reason);
@@ -92,7 +96,7 @@ impl Change<'_> {
 
 impl State {
     /// Whether the allocation has a deadline, and holds a resource of which its owner has too much.
-    /// It counts even if it is exempt, or has just ended.
+    /// It counts even if it has just ended, or is exempt. Other exempt ones then count too.
     pub(crate) fn is_beyond_quota(&self, held: &Allocation) -> bool {
         if held.extensions.quota_deadline.is_none() {
             return false;
@@ -101,6 +105,14 @@ impl State {
         let mut with_it = self.clone();
         if self.allocation(held.name()).is_none_or(|stored| stored.is_exempt()) {
             with_it.indexes.count_usage(held, true);
+        }
+        for other in self.exempt_beside(held) {
+            // A server that nobody has asked to end does not give way to one that was asked.
+            if other.pending_quota_deadline().is_some()
+                && (other.stop.is_none() || held.stop.is_some())
+            {
+                with_it.indexes.count_usage(other, true);
+            }
         }
         let (quota, usage) = (self.quota_of(&held.owner), with_it.usage_of(&held.owner));
         let mut own = Usage::default();

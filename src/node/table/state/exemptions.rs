@@ -55,6 +55,18 @@ impl State {
         all.into_iter().cloned().collect()
     }
 
+    /// The other exempt allocations of the same owner, if this one is exempt.
+    pub(crate) fn exempt_beside<'a>(
+        &'a self,
+        held: &'a Allocation,
+    ) -> impl Iterator<Item = &'a Arc<Allocation>> {
+        let slots = self.indexes.exempt_slots.range((held.owner.clone(), InstanceName::lowest())..);
+        let own = slots.take_while(|(owner, _)| held.is_exempt() && *owner == held.owner);
+        own.flat_map(|(_, slot)| self.out_of_contact_in(slot)).filter(|other| {
+            other.owner == held.owner && other.is_exempt() && other.name() != held.name()
+        })
+    }
+
     /// The allocations of a slot whose machines may be dead, also if they were asked to end.
     pub(crate) fn out_of_contact_in<'a>(
         &'a self,
