@@ -215,6 +215,40 @@ impl Draft {
         Ok(())
     }
 
+    /// Whether the successor has its place in `later` for certain: it holds that already, or has a
+    /// guarantee for it. Otherwise a request that arrives before the grant could take the place.
+    pub fn is_certain(&self, successor: &Allocation, later: &State) -> bool {
+        let Some(request) = self.state.request(successor.name()) else { return true };
+        let Some(guarantee) = request.guarantee() else {
+            // An older table gives no guarantees. In a newer one, the request has lost it.
+            return self.state.feature_level < SERVICES_LEVEL;
+        };
+
+        let mut ranks = later.ranks_of(successor).into_iter().zip(&guarantee.reservation.places);
+        ranks.all(|(held, place)| held.worker == place.worker && *held.gpus == *place.gpus)
+    }
+
+    /// Keeps a claim from the GPUs that waiting requests of higher priorities hold or reserve in
+    /// `later`.
+    pub fn avoid_higher_priorities(&self, claim: &mut Claim, later: &State) {
+        for request in self.state.requests().filter(|request| request.priority > self.priority) {
+            let held = request.claims.iter().filter_map(|claim| later.allocation(&claim.name));
+            let reservation = later.request(request.name()).and_then(|waits| waits.reservation());
+            let reserved = reservation.into_iter().flat_map(|reservation| &reservation.places);
+            let places = held
+                .map(|held| (&held.worker, &held.gpus[..]))
+                .chain(reserved.map(|place| (&place.worker, &place.gpus[..])));
+
+            for (worker, gpus) in places.filter(|(_, gpus)| !gpus.is_empty()) {
+                // An empty set already excludes the whole worker.
+                if claim.exclusions.get(worker).is_none_or(|excluded| !excluded.is_empty()) {
+                    let excluded = claim.exclusions.entry(worker.clone()).or_default();
+                    excluded.extend(gpus.iter().map(|gpu| gpu.index));
+                }
+            }
+        }
+    }
+
     /// Returns the table after the `run` of each rank has released it. A rank on a dead machine
     /// stays.
     pub fn after_exit(&self, server: &Server) -> Result<State, Refusal> {

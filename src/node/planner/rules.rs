@@ -459,8 +459,8 @@ impl Planner<'_> {
     }
 
     /// Tries to stop this server and to queue its successor, on a copy of the draft. Returns `None`
-    /// if the successor would not be granted after the server's exit, for example because a request
-    /// of a higher priority waits for the place.
+    /// if the successor would not get its guaranteed place after the server's exit, for example
+    /// because a request of a higher priority waits for it.
     fn try_in_place(&self, template: &Template, server: &Server) -> Result<Option<Draft>, Refusal> {
         let result = self.try_avoiding(template, server, Avoid::UnprovenWorkers);
 
@@ -503,14 +503,25 @@ impl Planner<'_> {
         };
         let extra = self.roster.waiting.iter().filter(is_extra).min_by_key(|r| r.arrived);
 
-        let (mut draft, name) = (self.draft.clone(), claim.name.clone());
+        let (mut before, name) = (self.draft.clone(), claim.name.clone());
         let placeholder = self.roster.placeholder.as_ref();
         if let Some(extra) = extra.filter(|_| placeholder.is_some()) {
-            draft.withdraw(extra, Unwanted::Surplus)?;
+            before.withdraw(extra, Unwanted::Surplus)?;
         }
         let instead_of = placeholder.or(extra).map(|request| &**request);
-        draft.replace(&server.held, self.reason_to_stop(server), claim, instead_of)?;
-        Ok(draft.after_exit(server)?.allocation(&name).is_some().then_some(draft))
+
+        // If the successor fits only beside a higher priority, a second trial leaves room for that.
+        for _ in 0..2 {
+            let mut draft = before.clone();
+            draft.replace(&server.held, self.reason_to_stop(server), claim.clone(), instead_of)?;
+            let later = draft.after_exit(server)?;
+            let Some(successor) = later.allocation(&name) else { break };
+            if draft.is_certain(successor, &later) {
+                return Ok(Some(draft));
+            }
+            before.avoid_higher_priorities(&mut claim, &later);
+        }
+        Ok(None)
     }
 
     /// Keeps a placeholder in the queue while a successor lacks a place, and no request for an
