@@ -42,6 +42,7 @@
 //!
 //! A request that does not fit can wait as a [`Request`] in the queue, which is a part of the
 //! table. An allocation with a slot can leave a [`Vacancy`], which keeps its place for a restart.
+//! `state/kept_places.rs` lists all such kept places, and `placement/claimant.rs` who may use them.
 //!
 //! # Invariants
 //!

@@ -14,8 +14,12 @@
 //! a later request for slot `web`   Own        Denied
 //! ```
 //!
-//! [`QueueSearch::access_to`] has all these rules. In the [view](QueueSearch::view) of a claimant,
-//! the places that it is denied are held, so the ordinary placement avoids them.
+//! [`QueueSearch::access_to`] decides this. In the [view](QueueSearch::view) of a claimant, the
+//! places that it is denied are held, so the ordinary placement avoids them.
+//!
+//! Two kinds of claimants prepare their search. A new request takes its own vacancies out of the
+//! table (`rules/restarts.rs`). A restart or a successor searches its own place as the first of its
+//! priority (`restart.rs`).
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -79,11 +83,11 @@ pub(crate) enum Claimant<'a> {
 /// The reason why a claimant may use a kept place, if it may.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// The place is kept for the claimant.
+    /// The vacancy or the fallback is kept for the claimant.
     Own,
     /// The place is kept for a later restart, which [yields](State::yields_to) to the claimant.
     Yielded,
-    /// The claimant goes first, and takes the place away.
+    /// No one goes before the claimant, so it takes the place. This covers its own reservation.
     Outranks,
     /// The claimant will end, or be preempted, when the place is needed.
     Borrows,

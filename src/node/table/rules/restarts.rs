@@ -18,8 +18,8 @@
 //!   memory. `State::keeps_place` decides whether there is one.
 //! - It counts towards its owner's quota, caps and share, like the allocation before. If the caller
 //!   has joined or left a team meanwhile, it belongs to the new owner.
-//! - Other requests can use it only with a higher priority, and never if they are preemptible. It
-//!   ends if a part of it is taken, or goes out of service.
+//! - `placement/claimant.rs` decides which other requests may use it. It ends if a part of it is
+//!   taken, or goes out of service.
 //! - A claim of the same owner and slot that fits into it goes before all reservations up to its
 //!   priority. A claim that does not fit competes like a new one, but may use the vacancy too.
 //! - A new claim leaves it for a free place on one of its preferred workers.

@@ -3,12 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use itertools::Itertools as _;
 use portwarden_identity::is_user_name;
 use portwarden_planted::{self as planted, Bug};
 
 use crate::command::outcome::{Event, Outcome};
-use crate::levels::ROLLOUTS_LEVEL;
 use crate::limits::ACCOUNT_BACKTRACKING_STEPS_MAX;
 use crate::placement::budget::Budget;
 use crate::placement::claimant::QueueSearch;
@@ -16,8 +14,6 @@ use crate::placement::decision::{Decision, Entitlement, Grantee};
 use crate::rules::change::Change;
 use crate::state::State;
 use crate::state::queue::scans::Scan;
-use crate::state::servers::is_same_service;
-use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::Allocation;
 use crate::values::lifecycle::Phase;
 use crate::values::names::{Millis, WorkerName};
@@ -321,34 +317,6 @@ impl Change<'_> {
         let workers = places.map(|place| &place.worker).chain([&held.worker]);
         for worker in workers.cloned().collect::<BTreeSet<_>>() {
             self.state.schedule_worker_scan(&worker);
-        }
-    }
-}
-
-impl State {
-    /// Servers that share a GPU may move at an exact quota once their worker drains. So this
-    /// schedules the heads that the quotas of their owners block.
-    fn schedule_quotas_of_draining(&mut self, worker: &Worker) {
-        if self.feature_level < ROLLOUTS_LEVEL || worker.phase != WorkerPhase::Draining {
-            return;
-        }
-        let servers = self.allocations_on(worker, None).filter(|held| held.is_reconciled());
-        for held in servers.cloned().collect_vec() {
-            self.schedule_quota_after(&held);
-        }
-    }
-
-    /// A new fallback opens its place to the other requests of the service. A scan of the worker
-    /// would miss them behind an equal request of another owner.
-    fn schedule_users_of_fallback(&mut self, server: &Allocation) {
-        let Some(fallback) = server.fallback() else { return };
-        let heads = [None, Some(fallback.place.worker.clone())]
-            .into_iter()
-            .flat_map(|named| self.queue.heads_by_owner.values((server.owner.clone(), named)))
-            .map(|arrived| self.queue.get(arrived))
-            .filter(|head| is_same_service(&head.claims[0], &server.claim));
-        for order_key in heads.map(|head| head.order_key()).collect_vec() {
-            self.queue.scans.schedule_head(order_key);
         }
     }
 }

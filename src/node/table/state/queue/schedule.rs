@@ -1,9 +1,13 @@
 //! Schedules the scans of the queue, and finds the next head of each.
 
+use itertools::Itertools as _;
+
 use super::ResourceKind;
 use super::scans::Scan;
+use crate::levels::ROLLOUTS_LEVEL;
 use crate::state::State;
-use crate::state::worker::Worker;
+use crate::state::servers::is_same_service;
+use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::Allocation;
 use crate::values::names::WorkerName;
 use crate::values::owner::Owner;
@@ -145,6 +149,32 @@ impl State {
         }
         if let Some(first) = self.queue.reserved_by.first(owner) {
             self.queue.scans.schedule(Scan::Owner(owner.clone()), first);
+        }
+    }
+
+    /// Servers that share a GPU may move at an exact quota once their worker drains. So this
+    /// schedules the heads that the quotas of their owners block.
+    pub(crate) fn schedule_quotas_of_draining(&mut self, worker: &Worker) {
+        if self.feature_level < ROLLOUTS_LEVEL || worker.phase != WorkerPhase::Draining {
+            return;
+        }
+        let servers = self.allocations_on(worker, None).filter(|held| held.is_reconciled());
+        for held in servers.cloned().collect_vec() {
+            self.schedule_quota_after(&held);
+        }
+    }
+
+    /// A new fallback opens its place to the other requests of the service. A scan of the worker
+    /// would miss them behind an equal request of another owner.
+    pub(crate) fn schedule_users_of_fallback(&mut self, server: &Allocation) {
+        let Some(fallback) = server.fallback() else { return };
+        let heads = [None, Some(fallback.place.worker.clone())]
+            .into_iter()
+            .flat_map(|named| self.queue.heads_by_owner.values((server.owner.clone(), named)))
+            .map(|arrived| self.queue.get(arrived))
+            .filter(|head| is_same_service(&head.claims[0], &server.claim));
+        for order_key in heads.map(|head| head.order_key()).collect_vec() {
+            self.queue.scans.schedule_head(order_key);
         }
     }
 }
