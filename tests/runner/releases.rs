@@ -17,6 +17,14 @@ pub fn baseline() -> PathBuf {
     std::env::var_os(BASELINE).map_or(binary().into(), PathBuf::from)
 }
 
+/// The version of the baseline, if `UPDATE_GOLDENFILES` asks for archives of its data.
+pub fn release_to_record() -> Option<String> {
+    std::env::var_os("UPDATE_GOLDENFILES")?;
+    let output = Command::new(std::env::var_os(BASELINE)?).arg("--version").output();
+    let version = String::from_utf8(output.expect("the program runs").stdout).expect("text");
+    Some(version.trim().trim_start_matches("portwarden ").into())
+}
+
 /// The peer address of the node in the data of the releases. It has no port of this machine, so the
 /// data can be opened on each one.
 const PEER: &str = "node-1:7701";

@@ -59,7 +59,7 @@ impl Hardware {
     pub fn boot(&self, files: &Cluster) -> Spawned {
         let unshare = self.host.command("unshare");
         let mut command = self.in_cgroup(".");
-        command.arg(unshare.get_program()).args(unshare.get_args()).arg("--mount");
+        command.arg(unshare.get_program()).args(unshare.get_args()).args(["--mount", "--uts"]);
         if self.cgroup.is_some() {
             command.arg("--cgroup").env("HAS_CGROUP", "true");
         } else {
@@ -94,7 +94,7 @@ impl Hardware {
     pub fn enter(&self, init: &Spawned) -> Command {
         let processes = if self.cgroup.is_some() { "--cgroup" } else { "--pid" };
         let mut command = self.in_cgroup("session");
-        command.args(["nsenter", "--mount", "--net", processes, "--target"]);
+        command.args(["nsenter", "--mount", "--net", "--uts", processes, "--target"]);
         command.arg(self.first_process(init).to_string());
         command
     }

@@ -15,6 +15,8 @@ use portwarden_runner::wait::{wait_for, wait_within};
 use portwarden_table::FEATURE_LEVEL;
 use serde_json::Value;
 
+use super::install;
+
 /// The environment variable with the directory of the baseline's Python client, its
 /// dependencies, and its `examples/scheduler.py`.
 const BASELINE_PYTHON: &str = "PORTWARDEN_BASELINE_PYTHON";
@@ -50,14 +52,6 @@ with client.hold(Claim("python", worker="w2", ports=[Ports("http")]), ttl=300) a
     listener.close()
 assert client.run(Claim("again", ports=[Ports("http")]), ["true"]) == 0
 "#;
-
-/// Copies a file or a directory to this machine. It replaces a file as a package manager does,
-/// so running processes keep the old one.
-fn install(machine: &Machine, source: &Path, target: &str) {
-    let copy = format!("/proc/{}/root{target}.new", machine.first_process());
-    CliOutput::of(&["cp", target], Command::new("cp").arg("-r").arg(source).arg(copy)).ok();
-    machine.sh("root", &format!("mv {target}.new {target}")).ok();
-}
 
 fn restart_with(machine: &mut Machine, program: &Path) {
     install(machine, program, "/run/bin/portwarden");

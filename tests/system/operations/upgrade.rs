@@ -20,7 +20,8 @@ use portwarden_runner::cluster::{Cluster, connect_client};
 use portwarden_runner::json::assert_unique;
 use portwarden_runner::load::{Load, failed_calls, under_load_of};
 use portwarden_runner::releases::{
-    RELEASES, baseline, content, includes, prepare_for_data, stored_content, tar, unpack,
+    RELEASES, baseline, content, includes, prepare_for_data, release_to_record, stored_content,
+    tar, unpack,
 };
 use portwarden_runner::spawned::{Spawned, free_ports, server};
 use portwarden_runner::wait::wait_for;
@@ -280,6 +281,25 @@ fn baseline_services_keep_their_servers_and_finish_their_rollout() {
     steady.runs.values_mut().for_each(Spawned::assert_running);
 }
 
+/// Protobuf skips unknown fields, so a node could grant a single rank of a larger server.
+#[test]
+#[ignore = "needs the baseline: scripts/upgrade-test"]
+fn baseline_refuses_ranks_and_preferred_workers() {
+    let mut cluster = Cluster::prepare(1);
+    start(&mut cluster, 0, &baseline());
+    cluster.leader();
+    worker_here(&cluster, 4);
+
+    let Scheduler { runtime, client, request, .. } = Scheduler::new(&cluster, "llm");
+    let plain = Claim::for_service().port("http");
+    for claim in [plain.clone().nodes(2), plain.prefer(["w"])] {
+        let request = v1::ReconcileRequest { claim: Some(claim.into()), ..request.clone() };
+        let error = runtime.block_on(client.reconcile_with(request)).expect_err("a refusal");
+        assert!(error.to_string().contains("field"), "{error}");
+    }
+    assert_eq!(cluster.list().len(), 0);
+}
+
 /// Requests two servers, and starts them with the baseline's `run`.
 struct Scheduler {
     runtime: Runtime,
@@ -492,12 +512,8 @@ fn data_of_every_release_can_be_used() {
         continue_with_data(unpack(&archive));
     }
 
-    let program = baseline();
-    let cluster = write_data(&program);
-    if std::env::var_os("UPDATE_GOLDENFILES").is_some() && program != Path::new(binary()) {
-        let version = Command::new(program).arg("--version").output().expect("the program runs");
-        let version = String::from_utf8(version.stdout).expect("text");
-        let version = version.trim().trim_start_matches("portwarden ");
+    let cluster = write_data(&baseline());
+    if let Some(version) = release_to_record() {
         let mut command = Command::new("tar");
         // The node creates the disk reserve again.
         command.args(["--sort=name", "--owner=0", "--group=0", "--exclude=reserve", "-czf"]);
