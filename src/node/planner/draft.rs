@@ -228,8 +228,8 @@ impl Draft {
         ranks.all(|(held, place)| held.worker == place.worker && *held.gpus == *place.gpus)
     }
 
-    /// Keeps a claim from the GPUs that waiting requests of higher priorities hold or reserve in
-    /// `later`.
+    /// Adds to the claim's exclusions the GPUs that the waiting requests of higher priorities will
+    /// hold or reserve in `later`.
     pub fn avoid_higher_priorities(&self, claim: &mut Claim, later: &State) {
         for request in self.state.requests().filter(|request| request.priority > self.priority) {
             let held = request.claims.iter().filter_map(|claim| later.allocation(&claim.name));

@@ -510,7 +510,8 @@ impl Planner<'_> {
         }
         let instead_of = placeholder.or(extra).map(|request| &**request);
 
-        // If the successor fits only beside a higher priority, a second trial leaves room for that.
+        // A request of a higher priority may take a part of the guaranteed place. The second trial
+        // then avoids the GPUs of that request.
         for _ in 0..2 {
             let mut draft = before.clone();
             draft.replace(&server.held, self.reason_to_stop(server), claim.clone(), instead_of)?;

@@ -75,6 +75,7 @@ impl Change<'_> {
             };
 
             self.work += 1;
+            // The check below also examines the owner's other exempt allocations.
             examined += 1 + self.state.exempt_beside(&held).count();
             if self.state.is_beyond_quota(&held) {
                 let reason = "a replacement has kept its owner above the quota for an hour";
@@ -96,7 +97,8 @@ impl Change<'_> {
 
 impl State {
     /// Whether the allocation has a deadline, and holds a resource of which its owner has too much.
-    /// It counts even if it has just ended, or is exempt. Other exempt ones then count too.
+    /// The allocation counts even if it has just ended, or is exempt. If it is exempt, the owner's
+    /// other exempt allocations count too.
     pub(crate) fn is_beyond_quota(&self, held: &Allocation) -> bool {
         if held.extensions.quota_deadline.is_none() {
             return false;
@@ -107,7 +109,7 @@ impl State {
             with_it.indexes.count_usage(held, true);
         }
         for other in self.exempt_beside(held) {
-            // A server that nobody has asked to end does not give way to one that was asked.
+            // Do not evict a wanted server for the sake of one that was already asked to end.
             if other.pending_quota_deadline().is_some()
                 && (other.stop.is_none() || held.stop.is_some())
             {

@@ -2,7 +2,7 @@
 //!
 //! | kind | kept for | until | rules |
 //! |---|---|---|---|
-//! | vacancy | the next server of a slot | its restart, or 30 s; at most 30 min while that waits | `rules/restarts.rs` |
+//! | vacancy | the next server of a slot | its restart, or 30 s; up to 30 min if the restart waits | `rules/restarts.rs` |
 //! | fallback | the rollback of a service | the new server is proven, or 30 min | `rules/fallbacks.rs` |
 //! | soft reservation | a head of the queue | its grant | `rules/queue/reservation.rs` |
 //! | hard reservation | a head that has preempted, a placeholder, or a successor | its grant | `rules/queue/preemption.rs`, `rules/queue/successors.rs` |
