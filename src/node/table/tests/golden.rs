@@ -706,6 +706,13 @@ fn play(level: u32) -> String {
     if level >= SERVICES_LEVEL {
         played += &play_group(&mut State::at_level(level), "successors", successors());
     }
+    if level >= ROLLOUTS_LEVEL {
+        for (group, example) in level_13::EXAMPLES {
+            let mut recording = Recording::new(group, State::at_level(level));
+            example(&mut recording);
+            played += &recording.finish();
+        }
+    }
     played
 }
 
@@ -734,17 +741,48 @@ fn successors() -> Vec<Command> {
 }
 
 fn play_group(state: &mut State, group: &str, commands: Vec<Command>) -> String {
-    let mut played = format!("# {group}\n");
-    for command in commands {
-        let (applied, _) = apply(state, &ORIGIN, &command);
-        check_invariants(state).unwrap();
-        writeln!(played, "{}: {}", command.kind(), answer(&applied.outcome)).unwrap();
-        for (applied, _) in settle(state, &ORIGIN) {
-            writeln!(played, "dispatch: revision {}", applied.revision).unwrap();
+    let mut recording = Recording::new(group, state.clone());
+    commands.into_iter().for_each(|command| recording.send(command));
+    *state = recording.state.clone();
+    recording.finish()
+}
+
+/// A table, and the results of the commands that one group has sent to it.
+pub(super) struct Recording {
+    pub state: State,
+    text: String,
+}
+
+impl Recording {
+    fn new(group: &str, state: State) -> Self {
+        Recording { state, text: format!("# {group}\n") }
+    }
+
+    pub fn send(&mut self, command: Command) {
+        let (applied, _) = apply(&mut self.state, &ORIGIN, &command);
+        check_invariants(&self.state).unwrap();
+        writeln!(self.text, "{}: {}", command.kind(), answer(&applied.outcome)).unwrap();
+        for (applied, _) in settle(&mut self.state, &ORIGIN) {
+            writeln!(self.text, "dispatch: revision {}", applied.revision).unwrap();
         }
     }
-    writeln!(played, "revision {} digest {}\n", state.revision, digest(state)).unwrap();
-    played
+
+    /// Sends ticks until this much time has passed. A tick stops at the next deadline.
+    pub fn wait_minutes(&mut self, minutes: u64) {
+        let end = Millis(self.state.clock().now.0 + minutes * 60_000);
+        while let left @ 1.. = end.since(self.state.clock().now).0 {
+            self.send(tick(&self.state, left));
+        }
+    }
+
+    pub fn token(&self, name: &str) -> Token {
+        self.state.allocation(&instance(name)).expect(name).token
+    }
+
+    fn finish(self) -> String {
+        let Recording { state, text } = self;
+        format!("{text}revision {} digest {}\n\n", state.revision, digest(&state))
+    }
 }
 
 #[test]

@@ -7,7 +7,8 @@
 //! - [`shared_ports`] sends random commands to workers whose ranges overlap at one address.
 //! - [`labs`] checks the bounds on waits and shares over generated workloads.
 //! - [`divergence`] compares it with a replica that restarts from snapshots, over long random logs.
-//! - [`golden`] compares it with the recorded behavior of each feature level.
+//! - [`golden`] compares it with the recorded behavior of each feature level, and [`level_13`]
+//!   has examples for it.
 //! - The other files each test the rules of one subject. A test creates a [`Table`], applies
 //!   commands to it, and checks the outcomes and the events. The functions in [`make`] build the
 //!   commands.
@@ -32,6 +33,7 @@ mod labs;
 mod late_copies;
 mod late_settings;
 mod leases;
+mod level_13;
 mod levels;
 mod life;
 mod limits_hold;
