@@ -3,7 +3,7 @@
 name: portwarden
 
 x-node: &node
-  image: portwarden:0.11.0-dev
+  image: portwarden:0.11.0
   pull_policy: never
   environment:
     PORTWARDEN_DATA_DIR: /var/lib/portwarden

@@ -26,7 +26,7 @@ spec:
         - {key: amd.com/gpu, operator: Exists}
       containers:
         - name: agent
-          image: portwarden:0.11.0-dev
+          image: portwarden:0.11.0
           args:
             - agent
             - --worker=$(NODE_NAME)

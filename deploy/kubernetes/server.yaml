@@ -83,7 +83,7 @@ spec:
                 matchLabels: {app: portwarden}
       containers:
         - name: portwarden
-          image: portwarden:0.11.0-dev
+          image: portwarden:0.11.0
           args:
             - serve
             - --data-dir=/var/lib/portwarden
