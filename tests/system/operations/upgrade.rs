@@ -44,6 +44,13 @@ fn status(cluster: &Cluster) -> Value {
     cluster.cli(&["status", "-o", "json"]).ok()
 }
 
+/// The metrics are some entries behind, and the status is not.
+fn highest_applied_index(cluster: &Cluster) -> f64 {
+    let members = status(cluster)["members"].clone();
+    let members = members.as_array().expect("members").iter();
+    members.filter_map(|member| member["applied"].as_f64()).fold(0.0, f64::max)
+}
+
 /// Three nodes are upgraded one at a time, rolled back to the baseline, and upgraded again. In
 /// each mix of versions, a node of each version leads. Then the feature level is raised, and the
 /// nodes restart once more. Clients, agents and programs of both versions continue without an
@@ -113,10 +120,7 @@ fn restart_all(cluster: &mut Cluster, program: &Path) {
     for at in (0..3).filter(|at| *at != last).chain([last]) {
         assert_eq!(cluster.terminate(at), Some(0), "{}", cluster.log(at));
         let leader = cluster.leader();
-        // The metrics are some entries behind, and the status is not.
-        let members = status(cluster)["members"].clone();
-        let members = members.as_array().expect("members").iter();
-        let had = members.filter_map(|member| member["applied"].as_f64()).fold(0.0, f64::max);
+        let had = highest_applied_index(cluster);
         wait_for("the leader to purge entries that the node needs", || {
             (cluster.metric(leader, "portwarden_log_purged_index") > Some(had)).then_some(())
         });
@@ -361,8 +365,11 @@ fn make_leader(cluster: &Cluster, at: usize) {
 fn baseline_is_refused_after_the_feature_level_was_raised() {
     let old = baseline();
     let old_level = highest_feature_level(&old);
-    for old_at in [0, 2] {
+    for (old_at, has_snapshot) in [(0, true), (2, false)] {
         let mut cluster = Cluster::prepare(3);
+        if has_snapshot {
+            cluster.add_flag("--snapshot-every", "10");
+        }
         for at in 0..3 {
             start(&mut cluster, at, if at == old_at { &old } else { Path::new(binary()) });
         }
@@ -390,12 +397,21 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
         });
         watch.assert_running();
 
-        // Until then, the baseline can stop at a new command before it has applied the new level.
-        wait_for("the node to have a snapshot of the new level", || {
-            cluster.log(old_at).contains("dropped the log entries and snapshots").then_some(())
+        let end = highest_applied_index(&cluster);
+        let stored =
+            if has_snapshot { "portwarden_snapshot_index" } else { "portwarden_log_applied_index" };
+        wait_for("the node to have stored the new level", || {
+            // Only further entries lead to a snapshot.
+            cluster.cli(&["member", "size", "--voters", "3"]).ok();
+            (cluster.metric(old_at, stored)? >= end).then_some(())
         });
         assert_eq!(cluster.terminate(old_at), Some(0));
-        assert_refused(&mut cluster, old_at, &old);
+
+        // In the log, the baseline can stop at a new command before it has applied the new level.
+        let error = refusal(&mut cluster, old_at, &old);
+        let is_unreadable = !has_snapshot && error.contains("log entry");
+        assert!(names_level(&error) || is_unreadable, "{error}");
+
         cluster.spawn(old_at);
         cluster.wait_until_healthy();
         let joining = cluster.add_joining(4);
@@ -423,16 +439,26 @@ fn assert_new_cluster_refuses(old: &Path) {
     assert_refused(&mut cluster, 0, old);
 }
 
-/// Starts a node with the baseline, which must exit and name the reason.
+/// Starts a node with the baseline, which must exit and name the level.
 fn assert_refused(cluster: &mut Cluster, at: usize, old: &Path) {
+    let error = refusal(cluster, at, old);
+    assert!(names_level(&error), "{error}");
+}
+
+/// Starts a node with the baseline, which must exit. Returns its error.
+fn refusal(cluster: &mut Cluster, at: usize, old: &Path) -> String {
     start(cluster, at, old);
     assert_eq!(cluster.ended(at), Some(1));
     let log = cluster.log(at);
-    let error = log.lines().rfind(|line| line.starts_with("error: ")).unwrap_or_default();
-    // The new level may also have a new format.
-    let reasons = [format!("feature level {FEATURE_LEVEL}"), "has format version".into()];
-    assert!(reasons.iter().any(|reason| error.contains(reason)), "{log}");
+    let error = log.lines().rfind(|line| line.starts_with("error: ")).expect("an error");
     println!("{error}");
+    error.into()
+}
+
+/// The new level may also have a new format.
+fn names_level(error: &str) -> bool {
+    error.contains(&format!("feature level {FEATURE_LEVEL}"))
+        || error.contains("has format version")
 }
 
 /// The commands that fill the table. The lease gets the id 2, which is the revision of the table.
