@@ -211,6 +211,7 @@ impl Change<'_> {
     /// Removes a request from its line. The next one inherits its turn, unless the request has used
     /// that up.
     fn leave_line(&mut self, request: &Request, uses_turn: bool) {
+        self.state.schedule_blocked_behind(request);
         if let Some(next) = self.state.queue.remove(request.arrived) {
             let next = if uses_turn { self.after_turn(next) } else { next.not_before(request) };
             let next = self.state.put_head(next);

@@ -176,6 +176,7 @@ impl Change<'_> {
     }
 
     pub(super) fn change_head(&mut self, head: Request) -> Arc<Request> {
+        self.state.schedule_blocked_behind(&self.state.queue.get(head.arrived).clone());
         let head = self.state.put_head(head);
         self.state.schedule_quota(&head.owner);
         self.state.schedule_successors_below(&head);
@@ -268,6 +269,9 @@ impl Change<'_> {
                 &self.events[at]
             {
                 self.update_standings(&held.clone());
+            }
+            if let Event::Changed(held) | Event::Updated(held) = &self.events[at] {
+                self.state.schedule_for_exemption(held);
             }
 
             match &self.events[at] {

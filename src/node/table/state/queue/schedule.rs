@@ -12,7 +12,7 @@ use crate::values::allocation::Allocation;
 use crate::values::names::WorkerName;
 use crate::values::owner::Owner;
 use crate::values::quota::Limit;
-use crate::values::request::{OrderKey, Request};
+use crate::values::request::{OrderKey, Request, Status};
 
 impl State {
     /// Whether [`Command::Dispatch`](crate::Command) has work to do.
@@ -128,10 +128,32 @@ impl State {
     /// Like [`State::schedule_quota`], after the quota has begun or ceased to count `held`.
     pub(crate) fn schedule_quota_after(&mut self, held: &Allocation) {
         self.schedule_quota(&held.owner);
-        if held.is_reconciled()
-            && let Some(first) = self.queue.blocked_by_servers.first(&held.owner)
-        {
-            self.queue.scans.schedule(Scan::Servers(held.owner.clone()), first);
+        if held.is_reconciled() {
+            self.schedule_blocked(&held.owner, OrderKey::default());
+        }
+    }
+
+    /// A replacement may now exempt `held` from the quota, if that is out of contact.
+    pub(crate) fn schedule_for_exemption(&mut self, held: &Allocation) {
+        if self.feature_level >= ROLLOUTS_LEVEL && held.is_out_of_contact() {
+            self.schedule_quota_after(held);
+        }
+    }
+
+    /// Schedules the heads that servers block, if they had to leave quota to this head, which is
+    /// about to change or to leave. A share may then join a GPU of its owner.
+    pub(crate) fn schedule_blocked_behind(&mut self, head: &Request) {
+        let from = match head.status {
+            Status::OverQuota(Some(_)) | Status::Reserved(_) => head.order_key(),
+            Status::Guaranteed(_) => OrderKey::default(),
+            _ => return,
+        };
+        self.schedule_blocked(&head.owner, from);
+    }
+
+    fn schedule_blocked(&mut self, owner: &Owner, from: OrderKey) {
+        if let Some(first) = self.queue.blocked_by_servers.first_from(owner, from) {
+            self.queue.scans.schedule(Scan::Servers(owner.clone()), first);
         }
     }
 
