@@ -724,15 +724,22 @@ fn heads(state: &State) -> impl Iterator<Item = &Arc<Request>> {
 }
 
 /// Whether `other` is ahead with a reservation, and both ask for whole GPUs of the same workers and
-/// models.
+/// models. The head does not compete for GPUs that it excludes.
 fn is_competitor_ahead(other: &Request, head: &Request) -> bool {
     let whole = |claim: &Arc<Claim>| {
         let gpus = claim.gpus.as_ref()?;
         matches!(gpus.which, GpuChoice::Count(_, GpuShare::Exclusive))
             .then(|| (claim.placement.clone(), gpus.filter.clone()))
     };
+    let is_excluded = |place: &Place| {
+        head.claims.iter().all(|claim| {
+            claim.exclusions.get(&place.worker).is_some_and(|excluded| {
+                excluded.is_empty() || place.gpus.iter().all(|gpu| excluded.contains(&gpu.index))
+            })
+        })
+    };
     let mut wanted = other.claims.iter().filter_map(whole);
-    other.reservation().is_some()
+    other.reservation().is_some_and(|reserved| !reserved.places.iter().all(is_excluded))
         && order(other) < order(head)
         && wanted.any(|gpus| head.claims.iter().filter_map(whole).any(|same| same == gpus))
 }
