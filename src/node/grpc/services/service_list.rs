@@ -185,6 +185,8 @@ impl Found<'_> {
         let obstacles = obstacles.map(|found| obstacle(&found)).collect_vec();
         let version = summary.and_then(Summary::version);
         let claim_hash = summary.and_then(Summary::claim_hash);
+        // Servers can have ended since the last call.
+        let proven = summary.zip(overview.up_to_date).map(|(last, most)| last.proven.min(most));
 
         v1::Service {
             name: id.name.to_string(),
@@ -203,7 +205,7 @@ impl Found<'_> {
             obstacles,
             servers: Vec::new(),
             id: self.id_to_delete(),
-            proven: summary.map(|summary| summary.proven as u32),
+            proven: proven.map(|number| number as u32),
             claim_hash: claim_hash.map(ToString::to_string).unwrap_or_default(),
             stuck: overview.is_stuck,
             restarts: self.restarts(),

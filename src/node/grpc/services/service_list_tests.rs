@@ -219,6 +219,16 @@ async fn listing_has_only_real_servers_and_no_tokens() {
 }
 
 #[tokio::test]
+async fn server_that_has_ended_since_the_last_call_is_not_proven() {
+    let node = TestNode::start().await;
+    let server = start_server(&node, scheduler("ann", ""), "llm").await;
+    assert_eq!(list(&node, "llm").await[0].proven, Some(1));
+
+    node.apply(make::release_exited(&server.name, Token(server.token), 1)).await;
+    assert_eq!(list(&node, "llm").await[0].proven, Some(0));
+}
+
+#[tokio::test]
 async fn pages_and_series_are_bounded_and_no_identity_displaces_another() {
     let node = TestNode::start().await;
     start_server(&node, scheduler("ann", ""), "zoo").await;
