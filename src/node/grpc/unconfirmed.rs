@@ -34,7 +34,7 @@ pub(crate) fn denial(caller: &Principal) -> Refusal {
     let what = format!(
         "can only keep and end what it has, because the cluster was recovered or restored, and may \
          have lost its revocation; root on a node confirms it with `portwarden recover --confirm \
-         {name}`"
+         {name}`, which needs --data-dir under `serve`"
     );
     Refusal::Denied { caller: name, why: Denial::Access(what) }
 }
