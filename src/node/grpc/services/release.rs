@@ -14,6 +14,7 @@
 use std::time::Duration;
 
 use portwarden_identity::Principal;
+use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::{methods, v1};
 use portwarden_server::{Node, Written};
 use portwarden_table::{Command, InstanceReport, Invalid, Outcome, ReleaseFacts, Releaser, Token};
@@ -41,7 +42,8 @@ impl ParsedRelease {
     /// unless the second step ends the allocation.
     pub async fn finish(&self, node: &Node, first: Written, context: &Context) -> Written {
         let Ok(Outcome::Lingers(held)) = &first.applied.outcome else { return first };
-        let can_be_checked = held.liveness().is_some() || held.claim.holder.traits().collects;
+        let has_handle = held.liveness().is_some() && !planted::is(Bug::ReleaseIgnoresHandle);
+        let can_be_checked = has_handle || held.claim.holder.traits().collects;
         if !self.is_unstated || can_be_checked || held.observed.worker_lost {
             return first;
         }
