@@ -441,6 +441,11 @@ impl Step<'_> {
     /// Promise 3: only the first of competing heads may reserve beyond a quarter of the workers.
     /// After a long wait, the heads with later turns do not count.
     fn respects_bound(&self, head: &Request) -> Checked {
+        // Hard reservations can exceed the bound later. The head then keeps the place that it has.
+        if self.before.request(head.name()).is_some_and(|old| old.status == head.status) {
+            return Ok(());
+        }
+
         let has_waited = self.after.clock().now.since(head.turn_clock).0 >= HOUR_MS;
         let counts = |other: &Request| !has_waited || other.turn <= head.turn;
         let reserved = self.after.requests().flat_map(|other| places(other));
