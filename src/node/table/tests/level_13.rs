@@ -138,7 +138,8 @@ fn request_behind_a_server(table: &mut Recording) {
 fn turn_of_a_placeholder(table: &mut Recording) {
     fleet(table, &[2]);
     table.send(allocate(&[server("llm.v1").gpus_alone(1)]));
-    let placeholder = with(waiting(LEASE), |it| it.extensions.is_placeholder = Some(true));
+    let placeholder =
+        with(waiting(LEASE), |options| options.extensions.is_placeholder = Some(true));
     table.send(submit(&[server("next.v2").gpus_alone(1)], placeholder));
     table.send(submit(&[anywhere("job").gpus_alone(1)], waiting(LEASE)));
     table.wait_minutes(1);

@@ -262,6 +262,7 @@ impl Change<'_> {
             return;
         }
 
+        let mut lost_workers = BTreeSet::new();
         for at in 0..self.events.len() {
             // The standings come first, because a scan starts at the order key that its first head
             // has now.
@@ -270,8 +271,11 @@ impl Change<'_> {
             {
                 self.update_standings(&held.clone());
             }
-            if let Event::Changed(held) | Event::Updated(held) = &self.events[at] {
-                self.state.schedule_for_exemption(held);
+            if let Event::Changed(held) = &self.events[at]
+                && held.is_out_of_contact()
+                && lost_workers.insert(held.worker.clone())
+            {
+                self.state.schedule_replacements_on(&held.worker);
             }
 
             match &self.events[at] {

@@ -32,8 +32,8 @@ pub enum Scan {
     /// The request that arrived at this revision may fit into the vacancies of its slots. It need
     /// not be a head, and the cursor is before all requests of the vacancy's priority.
     Restart(Revision),
-    /// The scan covers the heads that the owner's servers of `Reconcile` block. These servers have
-    /// changed, or a head that comes first has.
+    /// The scan covers the heads that the owner's servers of `Reconcile` block. It follows a change
+    /// of these servers, or of an earlier head of the owner.
     Servers(Owner),
 }
 

@@ -133,15 +133,23 @@ impl State {
         }
     }
 
-    /// A replacement may now exempt `held` from the quota, if that is out of contact.
-    pub(crate) fn schedule_for_exemption(&mut self, held: &Allocation) {
-        if self.feature_level >= ROLLOUTS_LEVEL && held.is_out_of_contact() {
-            self.schedule_quota_after(held);
+    /// Schedules the replacements of all servers on a lost worker, after one of them has lost its
+    /// `run`. A shared GPU leaves the quota only once all its servers are out of contact.
+    pub(crate) fn schedule_replacements_on(&mut self, name: &WorkerName) {
+        let Some(worker) = self.worker(name).filter(|_| self.feature_level >= ROLLOUTS_LEVEL)
+        else {
+            return;
+        };
+        let slots = self.allocations_on(worker, None).filter_map(|held| held.claim.slot.as_ref());
+        let requests = slots.filter_map(|slot| self.queue.for_slot(slot));
+        let heads = requests.filter(|request| self.queue.is_head(request));
+        for order_key in heads.map(|head| head.order_key()).collect_vec() {
+            self.queue.scans.schedule_head(order_key);
         }
     }
 
-    /// Schedules the heads that servers block, if they had to leave quota to this head, which is
-    /// about to change or to leave. A share may then join a GPU of its owner.
+    /// Schedules the `BlockedByServers` heads from which `head` keeps quota. Call it before `head`
+    /// changes or leaves, because a share may then join a GPU of its owner.
     pub(crate) fn schedule_blocked_behind(&mut self, head: &Request) {
         let from = match head.status {
             Status::OverQuota(Some(_)) | Status::Reserved(_) => head.order_key(),
