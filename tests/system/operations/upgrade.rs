@@ -44,11 +44,11 @@ fn status(cluster: &Cluster) -> Value {
     cluster.cli(&["status", "-o", "json"]).ok()
 }
 
-/// The metrics are some entries behind, and the status is not.
+/// Reads the status, because the metrics are some entries behind.
 fn highest_applied_index(cluster: &Cluster) -> f64 {
     let members = status(cluster)["members"].clone();
     let members = members.as_array().expect("members").iter();
-    members.filter_map(|member| member["applied"].as_f64()).fold(0.0, f64::max)
+    members.filter_map(|member| member["applied"].as_f64()).reduce(f64::max).expect("an index")
 }
 
 /// Three nodes are upgraded one at a time, rolled back to the baseline, and upgraded again. In
@@ -409,7 +409,7 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
 
         // In the log, the baseline can stop at a new command before it has applied the new level.
         let error = refusal(&mut cluster, old_at, &old);
-        let is_unreadable = !has_snapshot && error.contains("log entry");
+        let is_unreadable = !has_snapshot && error.contains("log entry cannot be read");
         assert!(names_level(&error) || is_unreadable, "{error}");
 
         cluster.spawn(old_at);
@@ -450,7 +450,8 @@ fn refusal(cluster: &mut Cluster, at: usize, old: &Path) -> String {
     start(cluster, at, old);
     assert_eq!(cluster.ended(at), Some(1));
     let log = cluster.log(at);
-    let error = log.lines().rfind(|line| line.starts_with("error: ")).expect("an error");
+    let error = log.lines().rfind(|line| line.starts_with("error: "));
+    let error = error.unwrap_or_else(|| panic!("no error in {log}"));
     println!("{error}");
     error.into()
 }
