@@ -6141,7 +6141,7 @@ components:
           maximum: 4294967295
           minimum: 0
           type: integer
-          description: As in Progress, at the last call. Absent with `count`.
+          description: As in Progress, at the last call, but at most `up_to_date`. Absent with `count`.
         claimHash:
           type: string
           description: Identifies the claim of the last call. The label `portwarden/claim` of its servers has this value. Empty with `version`.

@@ -185,7 +185,7 @@ impl Found<'_> {
         let obstacles = obstacles.map(|found| obstacle(&found)).collect_vec();
         let version = summary.and_then(Summary::version);
         let claim_hash = summary.and_then(Summary::claim_hash);
-        // Servers can have ended since the last call.
+        // Servers can have ended since the last call, so the current count is an upper limit.
         let proven = summary.zip(overview.up_to_date).map(|(last, most)| last.proven.min(most));
 
         v1::Service {
