@@ -530,9 +530,11 @@ def churn():
 def unread_watches(request):
     """Sends this request on each connection. All watches begin with the same large events."""
     api = Api()
-    for _ in range(16):
-        insist(api.allocate, LABELLED_GANG, gpus=SHARE, labels=LABELS)
-    held, hangups = [connect() for _ in range(300)], select.poll()
+    # A stalled watch holds only a few messages, and a message has several events only if they are
+    # small. So each event must be large.
+    for _ in range(3):
+        insist(api.allocate, 1, ports=[{"name": "p" * 32, "count": 1024}], labels=LABELS)
+    held, hangups = [connect() for _ in range(500)], select.poll()
     for connection in held:
         hangups.register(connection, select.POLLHUP)
         with contextlib.suppress(OSError):
